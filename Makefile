@@ -1,7 +1,7 @@
-# Each target makes its own virtual environment, .venv, on first use. tests/README.md says what each is for.
+# Each target makes its own virtual environment, .venv, on first use. `make help` lists the targets.
 #
 # PYTHON=python3.12 make test    another interpreter (make clean first)
-# make test TESTS=tests/unit     a part of the tests; ARGS='-m slow -x' goes to pytest
+# make test TESTS=tests/unit     a part of a tier; ARGS='-k NAME -x' goes to pytest
 # SMTPRAFT_REQUIRE_EXTENSIONS=1  a missing compiler is an error, not a fallback to pure Python
 
 IS_RECENT := -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
@@ -9,7 +9,7 @@ PYTHON ?= $(shell for name in python3.11 python3 python3.13 python3.12 python3.1
 	$$name $(IS_RECENT) && command -v $$name && exit; done; echo python3)
 TESTS ?=
 ARGS ?=
-SLICE ?=
+GROUP := nodes
 KEY :=
 BIN := .venv/bin
 CYTHON := $(foreach room,smtpraft smtpraft/* smtpraft/*/*,$(wildcard $(addprefix $(room)/*,.pyx .pxi .pxd .h)))
@@ -34,210 +34,149 @@ DEMO = if test -e .venv/.built; then $(MAKE) --silent --no-print-directory compi
 DOTS = dots() { printf '%s ' "$$1"; shift; (while sleep 1 && kill -0 $$$$ 2>/dev/null; do printf .; done) & \
 	"$$@"; status=$$?; kill $$!; echo; return $$status; }; dots
 
-CHECKS := lint site demo test test-nodes test-faults test-swarm test-slow test-internet test-parity test-ops test-distance \
-	test-scale test-power test-sick test-swarm-long test-soak simulate fuzz wheels deb release
 GROUPS := test interface bench lint ops release site
+PYTEST := $(BIN)/python -m pytest
+BY_FILE := --dist loadfile --no-loadscope-reorder
 # On uvloop the signal of pytest-timeout ends no test: faulthandler ends its process, and prints where it hung.
-BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
-# Tests with nodes mostly wait, but their elections are real: more processes than cores are at your own risk.
-NODE_PROCESSES ?= 2
+# Only for the first two tiers: tests of the others run for longer than this.
+END_HANGS := -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
+# Tests with nodes mostly wait, so three processes fit two cores. Their elections are real: more are at your own risk.
+NODE_PROCESSES ?= 3
 
-.PHONY: $(CHECKS) play compile test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs other-debian \
-	power-programs docs bench bench-peers bench-scale bench-distance bench-sick sign lock clean
+NEED_ROOT = test "$$(id -u)" = 0 && unshare --net --pid --fork --mount-proc --cgroup true \
+	|| { echo "make $@ needs root and namespaces, or it would skip tests and pass: run it as root in a virtual machine"; exit 1; }
+INSTALL = test -z "$(GROUP)" || test "$$(id -u)" != 0 || ! command -v apt-get >/dev/null || { \
+	$(BIN)/python -m tests.rig.packages $(GROUP) \
+	$(if $(filter ops,$(GROUP)),&& $(BIN)/python -m tests.rig.debian_releases) \
+	$(if $(filter ops power,$(GROUP)),&& { test "$$(uname -m)" != x86_64 || $(BIN)/python -m tests.power.kernel; }); }
+# $(call TIER,MARKER,OPTIONS): runs the tier's serial tests, then the others with OPTIONS.
+# pytest exits with 5 if it selects no test, which only one of the two calls may do.
+TIER = test "$$(id -u)" != 0 || export SMTPRAFT_REQUIRE_PROGRAMS="$${SMTPRAFT_REQUIRE_PROGRAMS-1}"; \
+	$(PYTEST) -m "$(1) and serial" --junit-xml=build/$@-serial.xml $(TESTS) $(ARGS); serial=$$?; \
+	$(PYTEST) -m "$(1) and not serial" --junit-xml=build/$@.xml $(BY_FILE) $(2) $(TESTS) $(ARGS); \
+	case $$serial,$$? in 0,0 | 0,5 | 5,0) ;; 5,5) echo "make $@: no test of this tier is selected"; exit 1;; *) exit 1;; esac
+WITH_VENV := export PATH="$(CURDIR)/$(BIN):$$PATH"
+
+.PHONY: demo play compile help test test-nodes test-slow test-ops test-power test-soak test-all test-deps simulate fuzz \
+	wheels deb release sign lock docs site bench bench-peers lint clean
 .DELETE_ON_ERROR:
 
-# `demo` kills leaders under load and checks the result; `play` leaves the cluster to you. Both run compiled if this tree
-# has been compiled before. Otherwise they run in pure Python, so that mail flows within a minute and without a compiler.
-demo: .venv/.dependencies
+# `demo` and `play` run compiled if this tree has been compiled before. Otherwise they run in pure Python, so that mail
+# flows within a minute and without a compiler.
+demo: .venv/.dependencies ## kill leaders under load, and check that no mail is lost
 	@$(DEMO)
 
-play: .venv/.dependencies
+play: .venv/.dependencies ## start three nodes, and leave them to you
 	@$(DEMO) --stay
 
-compile: .venv/.run
+compile: .venv/.run ## build the compiled modules that have changed
 
-# What needs no real node and no server of others, and the main job (tests/suites.py). TESTS or ARGS choose others.
+help: ## list the targets
+	@sed -n 's/^\([a-z-]*\):.* ## /\1 /p' Makefile | while read -r name text; do printf '%-12s %s\n' "$$name" "$$text"; done
+
 # These tests wait for a fifth of their time, so it takes three processes to keep two cores busy.
-test: .venv/.test
-	@$(BIN)/python -m pytest $(or $(strip $(TESTS) $(ARGS)),-m '' --suite quick --numprocesses 3 $(BY_FILE))
+test: .venv/.test ## the tests without a tier's marker. Each tier takes TESTS=PATH and ARGS='OPTIONS OF PYTEST'
+	@$(PYTEST) -m "not (nodes or slow or ops or soak)" --junit-xml=build/$@.xml \
+		$(if $(strip $(TESTS)),,--numprocesses 3 $(BY_FILE) $(END_HANGS)) $(TESTS) $(ARGS)
 
-# The tests with real nodes. A test whose program is missing, or that needs root, is skipped and says so.
-test-nodes: test-aiosmtpd
-	@$(BIN)/python -m pytest -m '' --suite nodes --numprocesses $(NODE_PROCESSES) $(BY_FILE) $(ARGS)
+test-nodes: .venv/.interface ## real nodes under faults, and third-party servers; some tests need root
+	@$(INSTALL)
+	@$(call TIER,nodes,--numprocesses $(NODE_PROCESSES) $(END_HANGS))
 
-# The slice of .ci/rota.toml whose turn it is, or the one that SLICE names.
-rota: .venv/.test
-	@$(BIN)/python -m tests.rota $(SLICE)
+test-slow test-soak: GROUP := slow
+test-ops: GROUP := ops
+test-power: GROUP := power
 
-# Every check that has not yet passed on this code, one after the other. As root on Debian; it takes hours.
-test-all: .venv/.test ops-programs
-	@$(BIN)/python -m tests.everything $(ARGS)
+test-slow: .venv/.test ## long forms, sick machines, distant sites, the comparison with Postfix (root)
+	@$(NEED_ROOT)
+	@$(INSTALL)
+	@$(WITH_VENV); $(call TIER,slow,--numprocesses 2)
 
-# The long forms, and the fault tests whose turn it is not, with or without workers.
-test-slow: .venv/.test
-	@$(BIN)/python -m pytest -m "slow and not privileged" tests/fault tests/integration tests/unit $(ARGS)
-	@test "$$(id -u)" != 0 || $(if $(strip $(ARGS)),true,false) || $(BIN)/python -m pytest -m "privileged and other_half" tests/fault
+test-ops: .venv/.ops ## packages, booted machines, upgrades, the status page, power cuts (root)
+	@$(NEED_ROOT)
+	@$(INSTALL)
+	@$(WITH_VENV) SMTPRAFT_SCREENSHOTS="$${SMTPRAFT_SCREENSHOTS:-$(CURDIR)/.screenshots}"; \
+		export SMTPRAFT_SHARED_PACKAGES="$$(mktemp -d)"; trap 'rm -rf "$$SMTPRAFT_SHARED_PACKAGES"' EXIT; \
+		$(call TIER,ops,--numprocesses 2)
 
-# aiosmtpd's own tests, which are installed with it, against our two engines in its place; what does not apply to them is
-# listed, each with its reason, in tests/integration/aiosmtpd_suite/left_out.toml.
-test-aiosmtpd: .venv/.interface
-	@for engine in fast aiosmtpd; do echo "aiosmtpd's tests: engine $$engine" && $(BIN)/python -m pytest \
-		-c tests/integration/aiosmtpd_suite/suite.ini --rootdir . -p tests.integration.aiosmtpd_suite.plugin \
-		--smtp-engine $$engine --pyargs aiosmtpd.tests.test_smtp aiosmtpd.tests.test_handlers \
-		aiosmtpd.tests.test_smtpsmuggling $(if $(filter $@,$(MAKECMDGOALS)),$(ARGS)) || exit 1; done
+test-power: .venv/.test ## only the power cuts of test-ops (root)
+	@$(NEED_ROOT)
+	@$(INSTALL)
+	@SMTPRAFT_REQUIRE_PROGRAMS=1 $(PYTEST) -m ops -s tests/power $(ARGS)
 
-# Full, frozen and failing disks, as root on Debian: file systems of their own are mounted, and taken away afterwards.
-test-faults: .venv/.test
-	@test "$$(id -u)" = 0 || { echo "make test-faults mounts file systems: run it as root"; exit 1; }
-	@$(BIN)/python -m tests.rig.packages faults
-	@$(BIN)/python -m pytest -m '' --suite faults $(ARGS)
+test-soak: .venv/.test ## long swarms, full scale, the longest forms (root)
+	@$(NEED_ROOT)
+	@$(INSTALL)
+	@$(WITH_VENV); $(call TIER,soak,--numprocesses 2)
 
-# The product as users run it, under faults, for a minute: as root, in network namespaces of its own.
-test-swarm: .venv/.test
-	@$(BIN)/python -m pytest -m '' --suite swarm tests/swarm $(ARGS)
+test-all: ## lint, site, demo, all tiers, simulate and fuzz: about six hours (root)
+	@$(NEED_ROOT)
+	@test -e .git || { echo "make test-all builds earlier releases: run it in a git clone"; exit 1; }
+	@$(MAKE) --no-print-directory --keep-going --jobs=1 TESTS= ARGS= \
+		lint site demo test test-nodes test-slow test-ops simulate fuzz test-soak
 
-# An hour of it, over twelve seeds.
-test-swarm-long: .venv/.test
-	@$(BIN)/python -m tests.swarm $(or $(strip $(ARGS)),--seed 1 --seeds 12 --seconds 300)
-	@$(if $(strip $(ARGS)),true,$(BIN)/python -m tests.swarm --changes 200)
+# No service is started. The group `ops` takes minutes the first time: it makes a root directory of another Debian release.
+test-deps: .venv/.dependencies ## install the Debian packages of GROUP=nodes, slow, ops or power (root)
+	@$(INSTALL)
 
-# Each kind of sick machine on the leader and on a follower, and the hard times that must raise no alarm: as root.
-test-sick: .venv/.test
-	@test "$$(id -u)" = 0 || { echo "make test-sick makes a network of its own: run it as root"; exit 1; }
-	@$(BIN)/python -m pytest -m slow tests/swarm/test_sick.py $(ARGS)
-
-# 200,000 messages through one cluster with everything on: memory, descriptors and threads must not grow.
-test-soak: .venv/.test
-	@$(BIN)/python -m tests.swarm $(or $(strip $(ARGS)),--soak 200000)
-
-# Beside real nodes: Prometheus, Chromium, HAProxy, the releases before, checkers of others. As root on Debian it installs
-# what is missing; elsewhere a test whose program is missing is left out, and says so. Screenshots: .screenshots
-test-ops: other-debian
-	@test "$$(id -u)" != 0 || export SMTPRAFT_REQUIRE_PROGRAMS=1; PATH="$(CURDIR)/$(BIN):$$PATH" SMTPRAFT_SCREENSHOTS="$${SMTPRAFT_SCREENSHOTS:-$(CURDIR)/.screenshots}" \
-		$(BIN)/python -m pytest -m ops tests/ops tests/integration/policy/test_dovecot_logins.py $(ARGS)
-
-ops-programs: .venv/.ops mail-programs
-	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.rig.packages ops
-
-# The release of Debian that this machine does not run, as a root directory for mail stores: minutes, the first time.
-other-debian: ops-programs
-	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.rig.debian_releases
-
-# Name servers and mail servers of others, as root on Debian. None of them is started.
-mail-programs: .venv/.dependencies
-	@test "$$(id -u)" != 0 || ! command -v apt-get >/dev/null || $(BIN)/python -m tests.rig.packages mail
-
-# Mail to Postfix, Exim and names of others, in a network of its own that no packet leaves: as root on Debian, where it
-# installs what is missing. What takes seconds is in `make test-nodes` too.
-test-internet: .venv/.test mail-programs
-	@test "$$(id -u)" = 0 || { echo "make test-internet makes a network of its own: run it as root"; exit 1; }
-	@SMTPRAFT_REQUIRE_PROGRAMS=1 $(BIN)/python -m pytest -m internet --durations=5 tests/internet $(ARGS)
-
-# The same situations for a real Postfix and a node, in a network of their own (tests/README.md): as root on Debian, where it
-# installs what is missing. ARGS='-k NAME' runs one. A sample is in `make test-nodes` too.
-test-parity: .venv/.test mail-programs
-	@test "$$(id -u)" = 0 || { echo "make test-parity makes a network of its own: run it as root"; exit 1; }
-	@SMTPRAFT_REQUIRE_PROGRAMS=1 $(BIN)/python -m pytest -m "" tests/parity $(ARGS)
-
-# Thousands of destinations, half of them dead, and a long queue that is looked at and changed: as root on Debian, on two cores
-# of its own. SMTPRAFT_SCALE=0.1 is the short form.
-test-scale: .venv/.test mail-programs
-	@test "$$(id -u)" = 0 || { echo "make test-scale gives its nodes a name server of their own: run it as root"; exit 1; }
-	@$(BIN)/python -m pytest -m slow tests/fault/test_scale.py tests/internet/test_scale.py $(ARGS)
-
-# Nodes at sites 2, 20 and 80 ms apart, in a network of their own: as root. SMTPRAFT_SCALE=0.1 is the short form.
-test-distance: .venv/.test mail-programs
-	@test "$$(id -u)" = 0 || { echo "make test-distance makes a network of its own: run it as root"; exit 1; }
-	@$(BIN)/python -m pytest -m distance -s tests/distance $(ARGS)
-
-# Power cuts of three nodes in qemu, each with Debian's kernel and a disk whose write cache is lost: as root on Debian, where it
-# installs what is missing.
-test-power: .venv/.test power-programs
-	@test "$$(id -u)" = 0 || { echo "make test-power mounts file systems: run it as root"; exit 1; }
-	@SMTPRAFT_REQUIRE_PROGRAMS=1 $(BIN)/python -m pytest -m slow -s tests/power $(ARGS)
-
-power-programs: .venv/.test
-	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.rig.packages power
-	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.power.kernel
-
-# Fresh seeds for some minutes, then the planted bugs, with their table in tests/simulation/planted/README.md.
-simulate: .venv/.test
+# The planted bugs have their table in tests/simulation/planted/README.md.
+simulate: .venv/.test ## the simulator with fresh seeds, then the planted bugs
 	@$(BIN)/smtpraft simulate --fresh --seeds 500 --seconds 20 --jobs 2 $(ARGS)
-	@$(MAKE) --no-print-directory simulate-again
-
-# The planted bugs alone, each first on the seed that caught it last.
-simulate-again: .venv/.test
 	@$(BIN)/python -m tests.simulation.planted --again --jobs 2
 
-# Into dist/: built in clean trees, checked, installed into fresh environments and tried there (ARGS=--twice: built again, byte for byte).
-wheels: .venv/.release
+# Compiled against pure Python, from a fresh seed. ARGS goes to the fuzzer, and leaves out the property-based tests.
+fuzz: .venv/.test ## a million inputs to the parsers, then the property-based tests with more examples
+	@$(BIN)/python -m tests.fuzz $(ARGS)
+	@$(if $(strip $(ARGS)),true,HYPOTHESIS_PROFILE=long $(PYTEST) -m hypothesis --numprocesses 2)
+
+# Built in clean trees, checked, installed into fresh environments and tried there (ARGS=--twice: built again, byte for byte).
+wheels: .venv/.release ## the wheels and the source archive, into dist/
 	@$(BIN)/python -m release.wheels $(ARGS)
 
-# Into dist/: a package for Debian with the units and the manual, of dist/'s wheel for Debian's Python if there is one, else of the source,
-# with the modules that are already compiled.
-deb: .venv/.release .venv/.group-site
+# Of dist/'s wheel for Debian's Python if there is one, else of the source, with the modules that are already compiled.
+deb: .venv/.release .venv/.group-site ## the Debian package with the units and the manual, into dist/
 	@$(BIN)/python -m release.deb $(ARGS)
 
-# Into dist/: all of a release for this architecture, signed with the gpg key KEY=FINGERPRINT. ARGS goes to `make wheels`.
-release: .venv/.group-release .venv/.group-site
+# ARGS goes to `make wheels`.
+release: .venv/.group-release .venv/.group-site ## a release for this architecture, into dist/, signed with the gpg key KEY=FINGERPRINT
 	@test -z "$(KEY)" || $(BIN)/python -m release.signing --check "$(KEY)"
 	@$(BIN)/python -m release.wheels --for-debian $(ARGS)
 	@for debian in 12 13; do $(BIN)/python -m release.deb --debian $$debian || exit 1; done
 	@if test -n "$(KEY)"; then $(BIN)/python -m release.signing "$(KEY)"; \
 		else echo "release: dist/ is not signed. For the apt repository and the checksums: make sign KEY=FINGERPRINT"; fi
 
-# The last step of a release alone, for a dist/ into which the files of several architectures were copied.
-sign:
+# For a dist/ into which the files of several architectures were copied.
+sign: ## only the last step of a release: sign dist/ with KEY=FINGERPRINT
 	@$(PYTHON) -m release.signing "$(KEY)"
 
-# release/requirements.txt, from which the Debian package and the image install: the newest versions, with hashes.
-lock: .venv/.made
+# The Debian package and the image install from this file.
+lock: .venv/.made ## pin the newest dependencies, with hashes, in release/requirements.txt
 	@$(BIN)/python -m release.lock
 
-# The manual's tables of settings, API routes, limits and commands, from the code.
-docs: .venv/.run
+docs: .venv/.run ## generate the manual's tables of settings, API routes, limits and commands
 	@$(BIN)/python -m release.reference
 
-# docs/ as a site, in site/: every warning is an error.
-site: .venv/.group-site
+site: .venv/.group-site ## docs/ as a site, in site/; every warning is an error
 	@$(BIN)/python -m sphinx -q -W --keep-going -b html docs site
 	@echo "site: site/index.html"
 
-# A million inputs to the parsers of untrusted bytes, compiled against pure Python, from a fresh seed: some minutes.
-fuzz: .venv/.test
-	@$(BIN)/python -m tests.fuzz $(ARGS)
-
-# The hot paths. Each run is kept in .benchmarks; ARGS=--benchmark-compare sets the last one beside it.
-bench: .venv/.bench
-	@$(BIN)/python -m pytest benches --benchmark-enable --benchmark-only --benchmark-group-by=group \
+# Each run is kept in .benchmarks; ARGS=--benchmark-compare sets the last one beside it.
+bench: .venv/.bench ## measure the hot paths
+	@$(PYTEST) benches --benchmark-enable --benchmark-only --benchmark-group-by=group \
 		--benchmark-columns=median,iqr,min,max,rounds --benchmark-warmup=on --benchmark-autosave $(ARGS)
 	@$(BIN)/python -m benches.ratios
 
-# The runs of test-scale and test-distance as measurements: their times are compared with other runs, and with targets.
-bench-scale:
-	@$(MAKE) --no-print-directory test-scale ARGS="--measure -s $(ARGS)"
-
-bench-distance:
-	@$(MAKE) --no-print-directory test-distance ARGS="--measure $(ARGS)"
-
-# The runs of test-sick as tables, with their times judged. ARGS='"hung disk" --on leader' is one row.
-bench-sick: .venv/.test
-	@$(BIN)/python -m tests.swarm.table $(or $(strip $(ARGS)),sicknesses strains)
-
-# Everything with peers beside it, as root on Debian: over an hour. ARGS=--quick, '--only real.mx,peers', '--write docs/performance.md'
-bench-peers: .venv/.run
+# ARGS=--quick, '--only real.mx,peers', '--write docs/performance.md'
+bench-peers: .venv/.run ## measure beside Postfix and etcd: over an hour (root)
 	@test "$$(id -u)" = 0 || { echo "make bench-peers installs and starts Postfix and etcd: run it as root"; exit 1; }
 	@command -v smtp-source etcd >/dev/null && test "$$(command -v smtp-source etcd | wc -l)" = 2 \
 		|| { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends postfix etcd-server >/dev/null; }
 	@$(BIN)/python -m benches.system --install
 	@$(BIN)/python -m benches.system $(ARGS)
 
-# The part of lint that needs no build.
-lint-source: .venv/.group-lint
+lint: .venv/.lint ## ruff, mypy, stubtest, and the lists of what a release is made of
 	@echo "lint: ruff" && $(BIN)/ruff check . && $(BIN)/ruff format --check --quiet .
 	@echo "lint: mypy" && $(BIN)/mypy
-
-lint: lint-source .venv/.lint
 	@echo "lint: what a release is made of" && $(BIN)/python -m release.wheels --lists
 	@if $(BIN)/python -c "import smtpraft._fastlog" 2>/dev/null; \
 		then echo "lint: stubtest" && $(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml smtpraft._fastlog smtpraft.smtp.scan._fastscan smtpraft.storage._fastwal smtpraft.spool._fastapply smtpraft.cluster.replication._fastready smtpraft.node._lines smtpraft.delivery._laststep smtpraft.protocols.mail._fastbody; fi
@@ -275,7 +214,7 @@ $(GROUPS:%=.venv/.group-%): .venv/.group-%: .venv/.dependencies
 	@$(DOTS) "venv: what $* needs" $(BIN)/python -m pip install -qq --group $*
 	@touch $@
 
-clean:
+clean: ## remove .venv, and all that was built
 	rm -rf .venv build dist site .screenshots smtpraft.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .benchmarks
 	find smtpraft -name '*.so' -delete
 	find smtpraft -name '*.c' -delete

@@ -23,7 +23,7 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
     max_examples=30,
 )
-settings.register_profile("long", settings.get_profile("smtpraft"), max_examples=100)  # in the rota
+settings.register_profile("long", settings.get_profile("smtpraft"), max_examples=100)  # make fuzz
 settings.register_profile("thorough", settings.get_profile("smtpraft"), derandomize=False, max_examples=5000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "smtpraft"))
 

@@ -1,4 +1,5 @@
-# Tests every change. For a tag, it also builds the release and leaves it as a draft (CONTRIBUTING.md, "Make a release").
+# Tests every change, and runs the long tiers on a schedule.
+# For a tag, it also builds the release and leaves it as a draft (release/README.md).
 # This file passes actionlint. It has not yet run on GitHub.
 name: ci
 
@@ -7,6 +8,9 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  schedule:
+    - cron: "17 1 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -21,14 +25,15 @@ env:
 
 jobs:
   test:
+    if: github.event_name != 'schedule'
     strategy:
       fail-fast: false
       matrix:
         include:
           - runner: ubuntu-24.04
             command: .ci/run
-          - runner: ubuntu-24.04-arm # some slices of the rota need x86-64
-            command: make mail-programs test test-nodes
+          - runner: ubuntu-24.04-arm
+            command: make test test-nodes
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     container:
@@ -39,12 +44,40 @@ jobs:
           apt-get update
           apt-get install -y git gcc make python3-dev python3-venv strace bzip2
           git config --system safe.directory '*'
-      - uses: mamba-org/setup-micromamba@v2 # one slice takes Kubernetes from conda-forge
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the tests of upgrades begin at earlier commits
           persist-credentials: false
       - run: ${{ matrix.command }}
+
+  long:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test-slow, test-ops, test-soak, simulate, fuzz]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    container:
+      image: debian:12
+      options: --privileged --init --volume /tmp --volume /var/cache/smtpraft-tests
+    steps:
+      - run: |
+          apt-get update
+          apt-get install -y git gcc make python3-dev python3-venv libpython3.11-testsuite bzip2 systemd
+          git config --system safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2 # Kubernetes comes from conda-forge
+        if: matrix.target == 'test-ops'
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: make ${{ matrix.target }}
+      - uses: actions/upload-artifact@v6
+        if: always() && startsWith(matrix.target, 'test-')
+        with:
+          name: ${{ matrix.target }}
+          path: build/*.xml
 
   build:
     if: github.ref_type == 'tag'
@@ -93,6 +126,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v7
         with:
+          pattern: ubuntu-*
           path: build/artifacts
       - env:
           SIGNING_KEY: ${{ secrets.SIGNING_KEY }}

@@ -65,7 +65,7 @@ def why_not() -> str:
     if os.geteuid() != 0:
         return "Exim needs root"
     if not BINARY.exists():
-        return "Exim is not unpacked: make mail-programs does it"
+        return "Exim is not unpacked: make test-deps does it"
     return ""
 
 

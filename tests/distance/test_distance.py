@@ -1,13 +1,12 @@
-"""Nodes at distant sites: `make test-distance`. SMTPRAFT_SCALE=0.1 is the short form.
+"""Nodes at distant sites, in a network of their own.
 
-`make bench-distance` gives figures for benches/README.md, and judges times in round trips or beside an old release.
+A run with `--measure` gives figures for benches/README.md, and judges times in round trips or beside an old release.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import re
 import time
 from statistics import median
@@ -15,6 +14,7 @@ from statistics import median
 import pytest
 
 from smtpraft.tools.bench.load import send_mail
+from tests.rig import long_forms
 from tests.rig.cluster.journal import Fault
 from tests.rig.cluster.nodes import log_of
 from tests.rig.smtp_client import RawClient
@@ -22,11 +22,11 @@ from tests.rig.waiting import until
 
 from .sites import enlarge_buffers, running
 
-pytestmark = [pytest.mark.slow, pytest.mark.distance, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(1200)]
 
 SMALL = b"Subject: small\r\n\r\n" + (b"x" * 78 + b"\r\n") * 50
 LARGE = b"Subject: large\r\n\r\n" + (b"x" * 78 + b"\r\n") * 62_500
-SCALE = float(os.environ.get("SMTPRAFT_SCALE", "1"))
+SCALES = long_forms.scales(0.2)
 SESSIONS = (1, 10, 100)
 
 
@@ -88,14 +88,17 @@ async def test_a_follower_answers_in_one_round_trip(builds, round_trip_ms, loss,
         assert loads[0].p50_ms <= 1.2 * round_trip_ms
 
 
+@pytest.mark.parametrize("scale", SCALES)
 @pytest.mark.parametrize(("round_trip_ms", "kills"), [(2, 50), (20, 10), (80, 50)])
-async def test_a_killed_leader_is_replaced_without_an_election_timeout(builds, round_trip_ms, kills, is_benchmark):
+async def test_a_killed_leader_is_replaced_without_an_election_timeout(
+    builds, round_trip_ms, kills, scale, is_benchmark
+):
     medians_ms = {}
     for name, package in builds.items():
         async with running(package, round_trip_ms) as sites:
             stage, pauses_ms, term = sites.stage, [], await sites.term()
             async with steady(stage) as load:
-                for _ in range(max(2, round(SCALE * (kills if name == "now" else 10)))):
+                for _ in range(max(2, round(scale * (kills if name == "now" else 10)))):
                     await next_250_s(stage, time.monotonic() + 1, stage.cluster.nodes)
                     leader = await stage.cluster.leader()
                     outage = stage.journal.outage(leader.id, Fault.ENDS)
@@ -159,11 +162,12 @@ async def test_a_leader_at_the_far_site_moves_once(builds):
         print(f"five nodes: moved after {moved_s:.0f} s:", re.search("better placed node (.*)", log_of(far))[1])
 
 
-async def test_an_idle_cluster_on_a_lossy_line_keeps_its_leader(builds):
+@pytest.mark.parametrize("scale", SCALES)
+async def test_an_idle_cluster_on_a_lossy_line_keeps_its_leader(builds, scale):
     async with running(builds["now"], 80) as sites:
         sites.lines(80, loss=0.01)
         term = await sites.term()
-        await asyncio.sleep(180 * SCALE)
+        await asyncio.sleep(180 * scale)
         assert not alarms(sites)
         assert await sites.term() == term
 

@@ -13,13 +13,14 @@ from typing import Final
 import pytest
 import uvloop
 
-from tests import rota
 from tests.rig.cluster.nodes import Cluster
-from tests.rota import workers_in_turn
+from tests.tiers import tier_of
 
 from .figures import Figures
 
 _HERE: Final = Path(__file__).parent
+_WORKER_FIRST: Final = ("test_cluster_outages.py", "test_cluster_pauses.py", "test_cluster_shutdown.py")
+"""In the tier `nodes` these files run with a worker, which must end, pause and stop with its node."""
 _FIGURES = pytest.StashKey[Figures]()
 
 
@@ -35,23 +36,19 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run every other file with a worker and the rest without. The halves swap when the rota advances.
+    """Give a test with the fixture `workers` one variant in the tier `nodes`, and the other in `slow`.
 
-    The variant whose turn it is not gets the marks `slow` and `other_half`. A long form runs only without workers.
+    A long form runs only without workers.
     """
     left_out = set()
-    files = sorted({item.path for item in items if item.path.parent == _HERE})
-    number = rota.turn()
-    turns = {path: workers_in_turn(path, number) for path in files}
     for item in items:
-        if item.path not in turns or (count := _workers_by_fixture(item)) is None:
+        if item.path.parent != _HERE or (count := _workers_by_fixture(item)) is None:
             continue
-        if item.get_closest_marker("slow"):
+        if tier_of(item) != "nodes":
             if count:
                 left_out.add(item)
-        elif count != turns[item.path]:
+        elif bool(count) != (item.path.name in _WORKER_FIRST):
             item.add_marker(pytest.mark.slow)
-            item.add_marker(pytest.mark.other_half)
     items[:] = [item for item in items if item not in left_out]
 
 
@@ -79,7 +76,7 @@ def figures(pytestconfig: pytest.Config) -> Figures:
 
 @pytest.fixture(params=[0, 1], ids="workers={}".format)
 def workers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Run the test without `smtp.workers` or with one worker a node, whichever is its file's turn. Return the count."""
+    """Run the test without `smtp.workers`, and with one worker a node. Return the count."""
     monkeypatch.setattr(Cluster, "common_settings", {"SMTP__WORKERS": str(request.param)})
     return int(request.param)
 

@@ -9,13 +9,15 @@ from typing import Final, Self
 
 import pytest
 
+from tests.rig.programs import missing
+
 MIB: Final = 1024 * 1024
 
 
 def need_root() -> None:
     """Skip a test that may not mount here."""
     if os.geteuid() != 0:
-        pytest.skip("mounts file systems: needs root")
+        missing("mounts file systems: needs root")
 
 
 def run(*command: str | Path) -> None:

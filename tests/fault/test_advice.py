@@ -28,7 +28,7 @@ from tests.rig.waiting import until
 
 from . import mounts
 
-pytestmark = [pytest.mark.nodes, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 LATER_S: Final = 15.0  # when the operator looks
 
@@ -117,7 +117,6 @@ async def test_a_mail_store_goes_down_and_comes_back(machines: Machines, recipie
         await store.wait_received(1 if recipients == "known" else 4)
 
 
-@pytest.mark.privileged
 @pytest.mark.parametrize("number", [1, 3], ids=["the first node", "a joined node"])
 async def test_a_data_disk_is_not_mounted(machines: Machines, number: int) -> None:
     mounts.need_root()
@@ -149,7 +148,6 @@ async def test_a_data_disk_is_not_mounted(machines: Machines, number: int) -> No
             mounts.run("umount", "--lazy", data)
 
 
-@pytest.mark.privileged
 async def test_a_disk_is_full(machines: Machines) -> None:
     with mounts.Mounts() as mounted:
         await start(machines)

@@ -21,7 +21,7 @@ from tests.rig.waiting import LIMIT_S, until
 
 from . import mounts
 
-pytestmark = [pytest.mark.fault, pytest.mark.privileged, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def mail(lines: int = 1) -> tuple[str, str, str]:

@@ -19,7 +19,7 @@ from tests.rig.cluster.state import at_one_index, difference, read_state
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 QUEUED: Final = 60
 
@@ -55,7 +55,9 @@ async def settle_people(node: RigNode) -> list[tuple[object, ...]]:
     return kept
 
 
-@pytest.mark.parametrize("count", [pytest.param(3, id="three"), pytest.param(1, id="one", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "count", [pytest.param(3, id="three"), pytest.param(1, id="one", marks=[pytest.mark.slow, pytest.mark.serial])]
+)
 async def test_a_backup_is_restored_as_a_new_cluster_and_its_queue_is_delivered(directory: Path, count: int) -> None:
     """The old cluster is gone for good; whoever restores finds each message that it had acknowledged."""
     (directory / "old").mkdir()

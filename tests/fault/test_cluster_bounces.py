@@ -13,7 +13,7 @@ from smtpraft.tools.demo.book import AttemptOutcome
 from tests.rig.cluster.journal import Origin
 from tests.rig.cluster.nodes import Stage
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 ROUNDS: Final = 5
 NOBODY: Final = ("user3@demo.example", "user5@demo.example")

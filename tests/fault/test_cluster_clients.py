@@ -13,7 +13,7 @@ from smtpraft.tools.demo.book import AttemptOutcome
 from tests.rig.cluster.nodes import Stage
 from tests.rig.smtp_client import RawClient
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 CLIENTS: Final = 30
 TRICKLE_S: Final = 0.01

@@ -20,7 +20,7 @@ from tests.rig.cluster.settings import route_table
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
 HOUR_S: Final = 3600
 MESSAGES: Final = 9

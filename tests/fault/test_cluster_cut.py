@@ -15,7 +15,7 @@ from tests.rig.waiting import until
 from .links import Links
 from .owners import moved_or_gone
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 QUEUED: Final = 60
 

@@ -20,7 +20,7 @@ from tests.rig.waiting import until
 from .figures import Figures
 from .syscalls import Strace
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 WRITES: Final = "pwritev,pwritev2"  # the compiled writer's, and Python's
 HANG_US: Final = 5_000_000

@@ -15,7 +15,7 @@ from tests.rig.waiting import until
 from .figures import Figures
 from .links import Links
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 TIMEOUT_MS: Final = 500  # a loaded machine is not too slow for that, a link of 100 ms each way is
 ONE_WAY_S: Final = 0.1

@@ -23,7 +23,7 @@ from tests.rig.cluster.settings import config_of
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(300)]
 
 HANDLER = "class Check:\n    async def handle_DATA(self, server, session, envelope):\n        return '250 OK'\n"
 COUNTING_HANDLER = """

@@ -14,7 +14,7 @@ from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.tapped import Tapped, wait_encrypted
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 TEXT: Final = b"for the recipient alone"
 ACCOUNT: Final = "ann.private@example.org"

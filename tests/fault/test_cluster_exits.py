@@ -18,7 +18,7 @@ from tests.rig.cluster.previous import wait_level
 from tests.rig.cluster.settings import config_of
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180)]
 
 
 async def wait_told(cluster: Cluster, node: RigNode, words: str) -> Json:

@@ -19,7 +19,7 @@ from tests.rig.waiting import until
 
 from .filtering import EXPECTED, send_fault
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(600)]
 
 
 def filter_processes(node: DemoNode) -> list[int]:
@@ -41,7 +41,7 @@ def runs(pid: int) -> bool:
         return False
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=[pytest.mark.soak, pytest.mark.serial])])
 @pytest.mark.parametrize("workers", [0, 2])
 async def test_faulty_handlers_cost_only_a_451(directory: Path, workers: int, rounds: int) -> None:
     """The blocked process stands still for longer than the election timeout."""

@@ -30,7 +30,7 @@ from smtpraft.storage.segments.segment import (
 from smtpraft.versions import IDENTITY, NOTES, PROMISES, SEGMENT
 from tests.rig.cluster.nodes import Stage
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 
 def newer_segment(data: Path) -> str:

@@ -23,7 +23,7 @@ from .figures import Figures
 from .keyload import KeyLoad
 from .links import Links
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(120)]
 
 FAULTS: Final = ("cut", "kill", "pause", "cut", "cut")
 ROUNDS_SLOW: Final = 40
@@ -99,7 +99,8 @@ async def test_what_clients_of_all_nodes_see_is_linearizable(
     assert check(KeyValueModel(), stale) is not None, f"{len(load.stale)} stale reads, none of them old"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.serial
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("lease_reads", [False, True], ids=["read-index", "lease-reads"])
 async def test_it_is_linearizable_through_many_faults(directory: Path, figures: Figures, lease_reads: bool) -> None:

@@ -21,7 +21,7 @@ from tests.rig.waiting import until
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 ROUNDS_QUICK: Final = 5
 ROUNDS: Final = 20
@@ -70,7 +70,7 @@ async def kill_leaders(
         return Rounds(journal, queues, compared, noticed)
 
 
-@pytest.fixture(scope="module", params=[pytest.param(ROUNDS_QUICK, marks=pytest.mark.main_job), ROUNDS])
+@pytest.fixture(scope="module", params=[ROUNDS_QUICK, pytest.param(ROUNDS, marks=pytest.mark.nodes)])
 def count(request: pytest.FixtureRequest) -> int:
     """The number of rounds: a few in `make test`, and more in `make test-nodes`."""
     return request.param
@@ -127,7 +127,8 @@ def test_the_queue_drains_to_empty_and_all_nodes_agree(rounds: Rounds) -> None:
     assert rounds.digests_compared > 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.serial
 @pytest.mark.timeout(900)
 def test_a_killed_leader_is_mostly_replaced_without_an_election_timeout(directory: Path, figures: Figures) -> None:
     """Promise 2. One survivor may hear of the election first. `smtpraft bench --only failover` has the times."""
@@ -141,6 +142,7 @@ def test_a_killed_leader_is_mostly_replaced_without_an_election_timeout(director
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_the_same_holds_with_workers(directory: Path, figures: Figures) -> None:
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         result = runner.run(kill_leaders(directory, ROUNDS, workers=1))
@@ -152,6 +154,7 @@ def test_the_same_holds_with_workers(directory: Path, figures: Figures) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 @pytest.mark.timeout(900)
 def test_five_nodes_survive_the_loss_of_two_at_once(directory: Path, figures: Figures) -> None:
     """The leader and another one, `ROUNDS` times."""

@@ -17,7 +17,7 @@ from tests.rig.waiting import until
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180)]
 
 USER_LIMIT = 100
 DEFERRED = "smtpraft_smtp_recipients_deferred_total"
@@ -113,7 +113,9 @@ async def test_the_greylist_and_a_users_limit_hold_over_all_nodes_and_a_restart(
 
 
 @pytest.mark.usefixtures("workers")
-@pytest.mark.parametrize("tries", [3000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize(
+    "tries", [3000, pytest.param(1_000_000, marks=[pytest.mark.soak, pytest.mark.serial, pytest.mark.timeout(1800)])]
+)
 async def test_strangers_add_no_entry_to_the_log_and_stay_within_the_memory(
     directory: Path, figures: Figures, tries: int
 ) -> None:

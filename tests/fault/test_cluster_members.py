@@ -19,7 +19,7 @@ from .figures import Figures
 SHORT_LOG: Final = {"CLUSTER__MAX_LOG_ENTRIES": "200", "CLUSTER__SNAPSHOT_THRESHOLD": "100"}
 """So that who is new gets a snapshot first."""
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
 
 async def test_a_cluster_grows_loses_its_leader_and_has_a_lost_disk_replaced(directory: Path, figures: Figures) -> None:

@@ -15,7 +15,7 @@ from tests.rig.smtp_client import RawClient
 from .figures import Figures
 from .links import Links
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 BYTES_PER_S: Final = 1_000_000
 LONG: Final = b"Subject: photographs\r\n\r\n" + (b"x" * 70 + b"\r\n") * 40_000

@@ -22,7 +22,7 @@ from tests.rig.cluster.nodes import Stage
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(600), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(600), pytest.mark.usefixtures("workers")]
 
 FAULTS: Final = (
     "kill leader",
@@ -176,13 +176,14 @@ def seeds(*fixed: int) -> list[int]:
     return [int(wanted)] if wanted else list(fixed)
 
 
-@pytest.mark.parametrize("workers", [0, 1], indirect=True, ids="workers={}".format)  # neither is slow
+@pytest.mark.parametrize("workers", [0, 1], indirect=True, ids="workers={}".format)  # both in this tier
 @pytest.mark.parametrize("seed", seeds(1))
 async def test_a_few_faults_in_random_order(directory: Path, seed: int) -> None:
     await many_faults(directory, seed, ROUNDS)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.serial
 @pytest.mark.parametrize("seed", seeds(11, 12, 13))
 async def test_many_faults_in_random_order(directory: Path, figures: Figures, seed: int) -> None:
     stage, nemesis = await many_faults(directory, seed, ROUNDS_SLOW)

@@ -18,7 +18,7 @@ from tests.rig.waiting import until
 from .figures import Figures
 from .owners import owned_by
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 ALL_KILLED_ROUNDS: Final = 4
 COMMIT_TIMEOUT_S: Final = 2.0

@@ -19,7 +19,7 @@ from tests.rig.waiting import until
 from .figures import Figures
 from .owners import moved_or_gone, owned_by
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 QUEUED: Final = 60
 

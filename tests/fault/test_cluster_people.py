@@ -16,7 +16,7 @@ from tests.rig.waiting import until
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180)]
 
 PEOPLE = 50
 ROUNDS_SLOW = 15
@@ -73,7 +73,8 @@ async def test_the_leader_is_killed_while_users_and_unauthorized_clients_send(
         check(accounts, figures, "people, leader killed twice")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.serial
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("workers", ["0", "2"])
 async def test_leaders_are_killed_for_minutes(directory: Path, figures: Figures, workers: str) -> None:
@@ -100,7 +101,7 @@ async def is_taken(accounts: Accounts, node: RigNode, address: str) -> str:
         return (await line.say(f"RCPT TO:<{address}>") if begun.startswith("2") else begun)[:1]
 
 
-@pytest.mark.parametrize("workers", ["0", pytest.param("2", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("workers", ["0", pytest.param("2", marks=[pytest.mark.slow, pytest.mark.serial])])
 async def test_account_changes_reach_all_nodes_and_persist(directory: Path, workers: str) -> None:
     """A user, a password, an alias and a ban: at once, after their node is gone, and after all nodes were."""
     ann, sales = f"ann@{HOME}", f"sales@{HOME}"
@@ -223,6 +224,7 @@ def beats(metrics: str) -> tuple[float, float, float]:
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 async def test_twenty_logins_a_second_cost_no_heartbeat(directory: Path, figures: Figures) -> None:
     """All nodes on one core; each login is a new TLS session, and a password that has to be hashed."""
     async with open_accounts(directory, people=1) as accounts:

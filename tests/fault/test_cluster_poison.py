@@ -26,7 +26,7 @@ from tests.rig.waiting import until
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180)]
 
 READS_ALL_MAIL = "smtpraft.delivery.content.text:suits_all"
 CONVERTS = "smtpraft.delivery.content.mime:fitted"
@@ -40,7 +40,13 @@ POISON = poisoned.MARK + b"\r\n" + b"a line that is too long " * 50 + b"\r\n"
         pytest.param("exits", READS_ALL_MAIL, CPU_S, id="ends the process"),
         pytest.param("exits", CONVERTS, CPU_S, id="ends a conversion"),
         pytest.param("spins", READS_ALL_MAIL, 0.5, id="spins for ever"),
-        pytest.param("spins", READS_ALL_MAIL, CPU_S, id="spins for ever, real limit", marks=pytest.mark.slow),
+        pytest.param(
+            "spins",
+            READS_ALL_MAIL,
+            CPU_S,
+            id="spins for ever, real limit",
+            marks=[pytest.mark.slow, pytest.mark.serial],
+        ),
     ],
 )
 async def test_poison_is_held_and_a_majority_takes_mail_throughout(
@@ -108,6 +114,7 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 async def test_a_worker_that_spins_in_c_does_not_outlive_its_node_for_ever(directory: Path) -> None:
     """It would keep the node's listeners, and take a share of the connections after a restart."""
     switch = directory / "bug"

@@ -13,7 +13,7 @@ from tests.rig.waiting import until
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 
 async def test_leadership_returns_to_the_node_of_higher_priority(directory: Path, figures: Figures) -> None:

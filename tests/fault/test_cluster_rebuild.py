@@ -32,7 +32,7 @@ from tests.rig.cluster.previous import launch_previous, levels, unbuilt
 from tests.rig.cluster.state import at_one_index, read_state
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(200)]
 
 SMALL_LOG: Final = {
     "CLUSTER__SEGMENT_BYTES": str(1024 * 1024),

@@ -17,7 +17,7 @@ from tests.rig.cluster.nodes import RigNode, Stage
 from tests.rig.cluster.settings import config_of
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 QUEUED: Final = 40
 

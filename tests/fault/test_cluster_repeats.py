@@ -32,7 +32,7 @@ from tests.rig.waiting import LIMIT_S, until
 from . import repeating
 from .repeating import PROGRAMS, RECIPIENT, SENDER, LossyLink, Program, postfix_settings, run
 
-pytestmark = [pytest.mark.fault, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 BEFORE_KEYS: Final = "2ee4c895"
 FILTER: Final = f"[{{ use = {json.dumps(f'{faulty_handler.__file__}:Faulty')} }}]"

@@ -15,7 +15,7 @@ from tests.rig.cluster.nodes import PATIENT, Stage
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 
 async def test_all_nodes_are_restarted_one_by_one(directory: Path, figures: Figures) -> None:

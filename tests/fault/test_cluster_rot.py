@@ -29,7 +29,7 @@ from tests.rig.waiting import LIMIT_S, until
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(280), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(280), pytest.mark.usefixtures("workers")]
 
 PLACES: Final = 200
 CHUNK: Final = 4
@@ -153,7 +153,10 @@ async def whole(stage: Stage, node: RigNode, index: int) -> bool:
 
 @pytest.mark.parametrize(
     "first",
-    [pytest.param(first, marks=pytest.mark.slow if first else ()) for first in range(0, PLACES, CHUNK)],
+    [
+        pytest.param(first, marks=[pytest.mark.soak, pytest.mark.serial] if first else ())
+        for first in range(0, PLACES, CHUNK)
+    ],
 )
 async def test_a_node_heals_or_refuses_wherever_its_disk_was_damaged(
     directory: Path, figures: Figures, first: int

@@ -20,7 +20,7 @@ from tests.rig.cluster.workers import pids, runs
 from tests.rig.smtp_client import RawClient
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180)]
 
 ONE_WORKER: Final = {"SMTP__WORKERS": "1"}
 KILLED: Final = "ended status='signal 9'"
@@ -138,6 +138,7 @@ async def test_a_worker_sends_no_final_dot_for_a_node_that_is_gone(directory: Pa
 
 
 @pytest.mark.slow  # it waits for the drain to time out
+@pytest.mark.serial
 async def test_a_stopping_node_gives_its_messages_away_only_after_its_frozen_worker_has_ended(directory: Path) -> None:
     async with Stage(directory, settings=ONE_WORKER | PATIENT) as stage:
         node = stage.cluster.others(await stage.cluster.leader())[0]
@@ -162,6 +163,7 @@ async def end_workers_that_send(stage: Stage, node: DemoNode, number: signal.Sig
 
 
 @pytest.mark.slow  # the pauses between the starts of the workers grow
+@pytest.mark.serial
 async def test_a_message_is_not_held_for_workers_that_are_killed(directory: Path) -> None:
     async with lone_node(directory, KILLED) as (stage, node):
         attempt = await send(stage, node, held_at=DATA)
@@ -171,6 +173,7 @@ async def test_a_message_is_not_held_for_workers_that_are_killed(directory: Path
 
 
 @pytest.mark.slow  # the same
+@pytest.mark.serial
 async def test_a_message_that_crashes_every_worker_is_held_and_mail_flows_again(directory: Path) -> None:
     crash = signal.SIGPROF  # it leaves no core file
     async with lone_node(directory, f"ended status='signal {crash}'", "poison message, held") as (stage, node):

@@ -19,7 +19,7 @@ from tests.rig.cluster.settings import route_table
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.parametrize("workers", [0, 1], indirect=True)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.parametrize("workers", [0, 1], indirect=True)]
 
 MANY = [f"customer-{number * 2654435761 % 2**32:x}.example" for number in range(4000)]
 

@@ -20,7 +20,7 @@ from tests.rig.waiting import until
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 MIB: Final = 1024 * 1024
 MESSAGE_BYTES: Final = 100_000

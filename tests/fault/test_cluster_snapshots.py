@@ -20,7 +20,7 @@ from tests.rig.waiting import until
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
 SETTINGS: Final = {
     "CLUSTER__MAX_LOG_ENTRIES": "50",

@@ -15,7 +15,7 @@ from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(120)]
 
 
 def workers_of(pid: int) -> list[int]:

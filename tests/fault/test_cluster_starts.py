@@ -19,7 +19,7 @@ from tests.rig.cluster.membership import succeed, voting
 from tests.rig.cluster.nodes import Stage, log_of
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 TROUBLE: Final = (" ERROR ",)
 """Here a log may have lines of that level: they are what is tested."""

@@ -10,7 +10,7 @@ import pytest
 from tests.rig.cluster.commands import run_at
 from tests.rig.cluster.nodes import Stage
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 
 async def test_a_suspended_destination_gets_no_mail_until_it_is_resumed(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from tests.rig.cluster.nodes import Stage
 from .figures import Figures
 from .syscalls import SYNCS, Call, Promise, Strace, promises, queue_ids, read_trace
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 SESSIONS_PER_NODE: Final = 17  # 51 together
 MESSAGES: Final = 400

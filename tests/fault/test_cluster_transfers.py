@@ -17,7 +17,7 @@ from tests.rig.cluster.nodes import PATIENT, Stage
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.usefixtures("workers")]
 
 SPAN_S: Final = 0.25  # what was sent or answered so soon after a transfer began may have waited for it
 REST_S: Final = 0.03
@@ -72,7 +72,8 @@ async def test_leadership_that_moves_often_costs_no_message_and_no_error(directo
     await transfer_often(directory, figures, 60)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.serial
 @pytest.mark.timeout(600)
 async def test_leadership_that_moves_a_thousand_times_costs_no_message_and_no_error(
     directory: Path, figures: Figures

@@ -12,7 +12,7 @@ from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.ports import reserved_port
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(300), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(300), pytest.mark.usefixtures("workers")]
 
 
 async def test_the_mail_of_a_node_that_cannot_reach_the_relay_arrives_once(directory: Path) -> None:

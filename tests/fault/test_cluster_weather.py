@@ -19,7 +19,7 @@ from tests.rig.waiting import until
 from .figures import Figures
 from .syscalls import Strace
 
-pytestmark = [pytest.mark.fault, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(400)]
 
 SYNCS_MS: Final = (100, 125, 150, 175, 200)
 PAUSE_S_MAX: Final = 8

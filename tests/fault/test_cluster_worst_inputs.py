@@ -33,7 +33,7 @@ from tests.rig.growth import LETTER, NUMBER, TEXT, Shape
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.usefixtures("workers")]
 
 MEMORY_BYTES_MAX: Final = 1000**3
 CONNECTIONS: Final = 200
@@ -250,7 +250,8 @@ async def test_a_little_of_each_worst_input_is_delivered_beside_ordinary_mail(di
         await until(lambda: trial.arrived == messages, lambda: f"{trial.arrived} of {messages} have arrived", 60)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.serial
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("parser", WORST)
 async def test_the_worst_input_on_200_connections_costs_the_leader_nothing(directory: Path, parser: str) -> None:

@@ -1,4 +1,4 @@
-"""Nodes on full and frozen file systems of their own (`make test-faults`)."""
+"""Nodes on full and frozen file systems of their own. Needs root."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.rig.waiting import until
 from .figures import Figures
 from .mounts import MIB, Mounts, fill, take_inodes
 
-pytestmark = [pytest.mark.fault, pytest.mark.privileged, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
+pytestmark = [pytest.mark.nodes, pytest.mark.serial, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
 SMALL: Final = {
     "CLUSTER__SEGMENT_BYTES": str(4 * MIB),

@@ -1,4 +1,4 @@
-"""The log on an ext4 that aborts its journal in the middle of a sync (`make test-faults`)."""
+"""The log on an ext4 that aborts its journal in the middle of a sync. Needs root."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.rig.waiting import until
 
 from .mounts import MIB, Mounts
 
-pytestmark = [pytest.mark.fault, pytest.mark.privileged, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.nodes, pytest.mark.serial, pytest.mark.timeout(240)]
 
 ABORTS = 100
 

@@ -17,7 +17,7 @@ from tests.rig.waiting import until
 
 from .filtering import EXPECTED, send_fault
 
-pytestmark = [pytest.mark.fault]
+pytestmark = [pytest.mark.nodes]
 
 FAULTY = json.dumps(f"{faulty_handler.__file__}:Faulty")
 

@@ -17,7 +17,7 @@ from tests.rig.cluster.settings import config_of
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 ODD = "554 5.7.44 Quota of the moon is spent"
 RETURNS_MAX = 30  # ten for each node
@@ -87,7 +87,7 @@ def logged(cluster, event):
     [
         pytest.param(0, [10], 0, id="short-workers=0"),
         pytest.param(1, [10], 0, id="short-workers=1"),
-        pytest.param(0, None, 120, id="defaults"),
+        pytest.param(0, None, 120, id="defaults", marks=pytest.mark.serial),
     ],
     indirect=["workers"],
 )

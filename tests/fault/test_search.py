@@ -18,7 +18,7 @@ from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
 from tests.rig.cluster.search import search, send_with_id
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(300)]
 
 STRANGER = "127.0.1.1"
 HANDLER = """

@@ -32,7 +32,7 @@ from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.servers.token_endpoint import CLIENT_ID, CLIENT_SECRET, TokenEndpoint
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 (EXAMPLE,) = [block.text for block in manual.blocks("relay.md") if block.section == "OAuth"]
 MAILBOX, FAR = "relay@example.org", "bob@far.example"

@@ -17,7 +17,7 @@ from tests.rig.cluster.nodes import RigNode
 from tests.rig.smtp_client import PASSWORD, SmtpClient
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180)]
 
 ANN, BOB, SALES, SHOP = (f"{name}@{HOME}" for name in ("ann", "bob", "sales", "shop"))
 SENDERS = (

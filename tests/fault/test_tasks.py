@@ -16,7 +16,7 @@ from tests.rig.waiting import until
 
 from . import failing_tasks
 
-pytestmark = [pytest.mark.fault, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 TASKS_MAX = 200
 EVERYTHING = {

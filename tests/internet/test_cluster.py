@@ -21,7 +21,7 @@ from .nodes import ADDRESSES, DOMAIN, nodes
 from .rows import SENDERS
 from .servers import Servers
 
-pytestmark = pytest.mark.internet
+pytestmark = pytest.mark.nodes
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,7 @@ STRANGER: Final = nodes.ADDRESSES[2]
 SUBMISSION_PORT: Final = 587
 MISSING: Final = [program for program in ("rspamd", "clamd", "clamav-milter") if not shutil.which(program)]
 
-pytestmark = [pytest.mark.internet, pytest.mark.skipif(bool(MISSING), reason=f"{', '.join(MISSING)} missing")]
+pytestmark = [pytest.mark.nodes, pytest.mark.skipif(bool(MISSING), reason=f"{', '.join(MISSING)} missing")]
 
 
 @pytest.fixture(scope="module", params=["0", pytest.param("1", marks=pytest.mark.slow)])

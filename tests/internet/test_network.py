@@ -14,7 +14,7 @@ from tests.rig.servers.names import asking
 from .servers import Servers
 from .signatures import opendkim_objects, passing_signatures
 
-pytestmark = pytest.mark.internet
+pytestmark = pytest.mark.nodes
 
 
 @pytest.mark.parametrize(

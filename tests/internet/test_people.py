@@ -23,7 +23,7 @@ ANNA: Final = f"anna@{DOMAIN}"
 PASSWORD: Final = "correct horse, battery"
 LINES_MAX: Final = 22
 
-pytestmark = pytest.mark.internet
+pytestmark = pytest.mark.nodes
 
 
 @pytest.fixture(scope="module")

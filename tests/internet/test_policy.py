@@ -19,7 +19,7 @@ from .servers import Servers
 
 DOMAIN = "sts-hidden.test"
 
-pytestmark = pytest.mark.internet
+pytestmark = pytest.mark.nodes
 
 
 @pytest.mark.parametrize("workers", ["0", pytest.param("1", marks=pytest.mark.slow)])

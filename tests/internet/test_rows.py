@@ -20,7 +20,7 @@ from .servers import Servers
 
 ANSWER_S: Final = 60.0  # a name server that says nothing is asked for ten seconds; the rest is for a busy machine
 
-pytestmark = pytest.mark.internet
+pytestmark = pytest.mark.nodes
 
 
 @pytest.fixture(scope="module", params=["0", pytest.param("1", marks=pytest.mark.slow)], ids="workers={}".format)

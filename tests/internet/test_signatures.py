@@ -27,7 +27,7 @@ from tests.rig.waiting import until
 from .odd_mail import DOMAIN, OddMail, odd_mail
 from .signatures import SigningKey, opendkim_verdicts, signing_keys
 
-pytestmark = [pytest.mark.internet, pytest.mark.skipif(not shutil.which("opendkim"), reason="opendkim is missing")]
+pytestmark = [pytest.mark.nodes, pytest.mark.skipif(not shutil.which("opendkim"), reason="opendkim is missing")]
 
 HOPS: Final = {
     "both.test": ("PIPELINING", "8BITMIME", "SMTPUTF8"),

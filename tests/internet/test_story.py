@@ -24,7 +24,7 @@ LOOK_S: Final = 0.05
 JUDGED: Final = 20
 """So many mails are shown to opendkim: a process for each."""
 
-pytestmark = [pytest.mark.internet, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nodes, pytest.mark.timeout(300)]
 
 
 def letters() -> Iterator[bytes]:

@@ -16,12 +16,13 @@ import pytest
 
 from tests.manual import to_type
 from tests.rig.programs import fetching, needed
-from tests.rota import PACKAGES_VARIABLE
 
 from . import containers
 from .machine import Machine, machine
 
 ROOT: Final = Path(__file__).parents[2]
+PACKAGES_VARIABLE: Final = "SMTPRAFT_SHARED_PACKAGES"
+"""A folder in which the processes of one `make test-ops` share the Debian package, so that only the first builds it."""
 
 
 @pytest.fixture(scope="session")

@@ -29,7 +29,7 @@ from tests.rig.waiting import until
 
 from .caddy import Caddy, caddy
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(300)]
 
 ADDRESS: Final = "127.0.0.11"
 ELSEWHERE: Final = f"old.{DOMAIN}"

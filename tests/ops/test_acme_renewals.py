@@ -20,7 +20,7 @@ from tests.rig.cluster.acme import AcmeCluster, acme_cluster, presented, trustin
 from tests.rig.cluster.nodes import RigNode
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(600)]
 
 VALIDITY_S: Final = 60
 RENEWALS: Final = 5

@@ -17,7 +17,7 @@ from tests.rig.waiting import LIMIT_S, until_blocking
 from .machine import SCRIPT_S, Machine
 from .rack import RELAY, SERVICES, rack, set_options
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
 
 
 class Subjects:

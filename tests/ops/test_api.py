@@ -26,7 +26,6 @@ LEFT_OUT: Final = (
 )
 
 
-@pytest.mark.nodes
 async def test_a_live_node_answers_as_it_is_described(tmp_path: Path) -> None:
     async with Stage(tmp_path, count=1) as stage:
         (node,) = stage.cluster.nodes
@@ -67,7 +66,6 @@ def ask(
         connection.close()
 
 
-@pytest.mark.nodes
 async def test_certificates_tokens_and_the_socket_give_the_roles_that_they_stand_for(tmp_path: Path) -> None:
     authority = CertificateFolder(tmp_path)
     authority.write(tmp_path / "ca.pem")

@@ -19,7 +19,7 @@ from tests.manual import CLONE, PLAY, README, ROOT, read, to_type
 from tests.rig.playground import play
 from tests.rig.programs import fetching, needed
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ops, pytest.mark.serial, pytest.mark.timeout(900)]
 
 OF_THIS_RUN: Final = ("MAKE", "MFLAGS", "ARGS", "TESTS", "PYTEST_", "SMTPRAFT_")
 """The starts of the variables that `make test-ops` must not pass on."""
@@ -66,10 +66,10 @@ def test_the_demo_and_the_tests_run_in_a_new_clone(tried: tuple[Path, str]) -> N
 def test_the_comparison_with_postfix_runs(tried: tuple[Path, str]) -> None:
     if os.geteuid() != 0:
         pytest.skip("a network of its own takes root")
-    (one,) = re.findall(r"`(ARGS='-k mx\..*?')`", read("../tests/README.md"))
-    block = f"make test-parity\nmake test-parity {one}"
+    (one,) = re.findall(r"`(\.venv/bin/pytest .* -k mx\..*?)`", read("../tests/README.md"))
+    block = f"make test-slow TESTS=tests/parity\n{one}"
     printed = shell(block, tried[0], ARGS="-k mx.rcpt.451.once.refusing")
-    assert len(re.findall(r"= \d+ passed, \d+ deselected in ", printed)) == 2
+    assert len(re.findall(r"= \d+ passed(?:, \d+ deselected)? in ", printed)) == 2
 
 
 SMALL_BUILD: Final = {

@@ -18,7 +18,7 @@ from tests.rig.waiting import until_blocking
 from .internet import Internet, internet, message, stranger
 from .machine import Machine
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
 
 UNIT: Final = "smtpraft@mx1"
 ADDRESS: Final = "203.0.113.1"

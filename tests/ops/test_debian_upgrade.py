@@ -24,7 +24,7 @@ from .machine import Machine, machine
 from .rack import DOMAIN, Rack, rack, set_options
 from .steady_mail import SteadyMail
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ops, pytest.mark.serial, pytest.mark.timeout(1800)]
 
 PREVIOUS: Final = "6f1245e8"  # the last release with DynamicUser=
 OPERATIONS: Final = "operations.md"

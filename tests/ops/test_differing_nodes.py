@@ -16,7 +16,7 @@ from tests.rig.waiting import until
 
 from .browser import browser
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(120)]
 
 TEXT: Final = 'smtp.local_domains differs: node-2 lacks "example.net", unlike node-1'
 

@@ -20,7 +20,7 @@ from .containers import COMPOSE, IMAGE, RUN, Container, docker_host
 from .internet import ELSEWHERE, Internet, internet, message
 from .machine import Machine
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ops, pytest.mark.serial, pytest.mark.timeout(900)]
 
 PREVIOUS: Final = "6f1245e8"
 NOWHERE: Final = f"smtp://{ELSEWHERE}:26"

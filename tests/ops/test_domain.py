@@ -17,7 +17,7 @@ from tests.rig.waiting import until_blocking
 from .domain import NODES, WAIT_S, Domain, commands_of_page, domain, steps_of
 from .faults import FAULTS
 
-pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,6 @@ def installed(package: Path) -> Iterator[Domain]:
         yield made
 
 
-@pytest.mark.quick
 def test_the_page_has_the_package_and_one_command_for_each_machine_then_a_user_and_a_check() -> None:
     commands = commands_of_page()
     assert Counter(node for node, _ in commands) == {"mx1": 4, "mx2": 2, "mx3": 2}
@@ -35,7 +34,6 @@ def test_the_page_has_the_package_and_one_command_for_each_machine_then_a_user_a
         assert not re.search(r"[;&|<>`]|\$\(", command), "one command a line, and none that writes a file"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("page", "sections"),
     [
@@ -48,13 +46,13 @@ def test_a_page_has_no_commands_that_booted_machines_do_not_type(page: str, sect
     assert to_type(page) == [*steps_of(page), *(block for section in sections for block in to_type(page, section))]
 
 
-@pytest.mark.nodes
+@pytest.mark.ops
 def test_check_setup_finds_nothing(installed: Domain) -> None:
     installed.type(*commands_of_page()[-1])
     assert {node: len(commands) for node, commands in installed.typed.items()} == {"mx1": 4, "mx2": 2, "mx3": 2}
 
 
-@pytest.mark.nodes
+@pytest.mark.ops
 @pytest.mark.parametrize("name", FAULTS)
 def test_check_setup_names_a_planted_fault_with_its_remedy(installed: Domain, name: str) -> None:
     fault = FAULTS[name]
@@ -77,12 +75,12 @@ def test_check_setup_names_a_planted_fault_with_its_remedy(installed: Domain, na
     until_blocking(lambda: check() == 0, lambda: "\n".join(lines), WAIT_S)
 
 
-@pytest.mark.nodes
+@pytest.mark.ops
 def test_dns_has_all_that_a_running_node_looks_for(installed: Domain) -> None:
     installed.machines["mx2"].run("smtpraft", "dns")
 
 
-@pytest.mark.nodes
+@pytest.mark.ops
 @pytest.mark.parametrize("release", RELEASES, ids="debian-{}".format)
 def test_mail_flows_in_both_directions_with_a_store_on_each_release(installed: Domain, release: int) -> None:
     installed.use_store(release)
@@ -90,7 +88,7 @@ def test_mail_flows_in_both_directions_with_a_store_on_each_release(installed: D
     installed.machines["mx1"].run("smtpraft", "check", "setup")
 
 
-@pytest.mark.nodes
+@pytest.mark.ops
 @pytest.mark.parametrize("node", NODES)
 def test_mail_flows_with_one_machine_off_and_its_node_returns_at_boot(installed: Domain, node: str) -> None:
     others = [other for other in NODES if other != node]

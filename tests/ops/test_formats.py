@@ -28,7 +28,7 @@ from tests.rig.cluster.settings import config_of
 from tests.rig.smtp_client import SmtpClient, send
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.ops, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 WRITERS = {
     "be120dbe159d0b8eaad9dcc7fc344a2c72d99f1a": "queue 1, notes 1, no promises, an identity without incarnation",
@@ -52,9 +52,9 @@ async def stop(node: DemoNode) -> None:
 
 
 @pytest.mark.parametrize(
-    "commit", [pytest.param(commit, marks=[pytest.mark.quick] if commit in IN_EVERY_RUN else []) for commit in WRITERS]
+    "commit",
+    [pytest.param(each, marks=pytest.mark.nodes if each in IN_EVERY_RUN else pytest.mark.ops) for each in WRITERS],
 )
-@pytest.mark.nodes
 async def test_data_of_an_older_release_is_readable(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, commit: str
 ) -> None:
@@ -84,7 +84,6 @@ async def test_data_of_an_older_release_is_readable(
         await stop(node)
 
 
-@pytest.mark.quick
 @pytest.mark.nodes
 async def test_the_first_history_and_charts_are_read_and_continued(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
@@ -131,7 +130,7 @@ async def test_the_first_history_and_charts_are_read_and_continued(
         await until(counts_both, "the charts have the mail of both releases")
 
 
-@pytest.mark.nodes
+@pytest.mark.ops
 async def test_the_first_acme_files_are_used_without_a_new_order(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -152,7 +151,7 @@ async def test_the_first_acme_files_are_used_without_a_new_order(
         assert acme.pebble.issued == 3
 
 
-@pytest.mark.nodes
+@pytest.mark.ops
 async def test_the_first_backup_file_is_read(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     old, file = unbuilt("6f1245e8", tmp_path_factory), tmp_path / "first.backup"
     async with Stage(tmp_path, count=1, start=False) as stage:
@@ -179,7 +178,6 @@ async def waits(stage: Stage, node: DemoNode) -> bool:
     return [message["state"] for message in await stage.cluster.queue(node)] == ["deferred"]
 
 
-@pytest.mark.quick
 def test_the_table_of_formats_names_one_commit_that_runs_here_for_each_version() -> None:
     section = (ROOT / "docs" / "reliability.md").read_text().partition("## Stored formats")[2].partition("\n## ")[0]
     rows = [line.split("|") for line in section.splitlines() if line.startswith("|")][2:]

@@ -26,7 +26,7 @@ from tests.rig.programs import needed, screenshots
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
 
 CONFIGURATION = Path(__file__).parents[2] / "deploy" / "haproxy" / "haproxy.cfg"
 CLIENTS = 6
@@ -120,7 +120,6 @@ def haproxy() -> str:
     return needed("haproxy", "haproxy")
 
 
-@pytest.mark.quick
 def test_the_example_configuration_is_valid(haproxy: str) -> None:
     done = subprocess.run([haproxy, "-c", "-f", str(CONFIGURATION)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

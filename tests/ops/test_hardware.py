@@ -14,7 +14,7 @@ from .machine import SCRIPT_S, Machine
 from .rack import DOMAIN, RELAY, rack, set_options
 from .steady_mail import SteadyMail
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(600, func_only=True)]
+pytestmark = [pytest.mark.ops, pytest.mark.serial, pytest.mark.timeout(600, func_only=True)]
 
 OWN_DISK: Final = ("scaling.md", "A disk for the data")
 NODE: Final = "smtpraft@node-1"

@@ -20,7 +20,7 @@ from tests.rig.programs import fetching, needed
 
 from .offline import offline
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.ops, pytest.mark.serial, pytest.mark.timeout(400)]
 
 FIRST_PAGE: Final = "getting-started.md"
 

@@ -36,7 +36,7 @@ from .containers import COMPOSE, RUN, SURROUNDINGS, Container, docker_host
 from .domain import zones_in
 from .internet import ELSEWHERE, NEIGHBOUR, WAIT_S, Internet, internet, is_open, message, stranger
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
 
 ANN: Final = "ann@example.org"
 SAM: Final = "sam@example.net"
@@ -195,7 +195,13 @@ def on_machines(net: Internet, package: Path, release: int) -> Domain:
     return Domain(net, ["203.0.113.1"], 9, "imap.example.org")
 
 
-@pytest.fixture(scope="module", params=["compose", "kubernetes", *(f"debian-{each}" for each in RELEASES)])
+@pytest.fixture(
+    scope="module",
+    params=[
+        *(pytest.param(kind, marks=pytest.mark.serial) for kind in ("compose", "kubernetes")),
+        *(f"debian-{each}" for each in RELEASES),
+    ],
+)
 def domain(request: pytest.FixtureRequest) -> Iterator[Domain]:
     kind, _, release = request.param.partition("-")
     software = request.getfixturevalue("package" if release else "images")

@@ -11,8 +11,6 @@ import pytest
 
 from tests.rig.programs import needed
 
-pytestmark = [pytest.mark.ops, pytest.mark.quick]
-
 DEPLOY = Path(__file__).parents[2] / "deploy"
 
 

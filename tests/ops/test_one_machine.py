@@ -19,7 +19,7 @@ from tests.rig.waiting import until_blocking
 
 from .domain import ELSEWHERE, NODES, RESOLVER, USER, WAIT_S, Domain, domain, steps_of
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
 
 SERVICE: Final = "smtpraft config show | grep -e example.com -e 192.0.2; smtpraft secret list; smtpraft user list"
 

@@ -24,7 +24,7 @@ from tests.rig.waiting import LIMIT_S, until_blocking
 from .browser import Page, browser
 from .page_cluster import AGED_S, OPERATOR_TOKEN, POISON, READ_TOKEN, PageCluster, page_cluster, replying, url_of
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
 
 HEALTHY: Final = "Healthy"
 BUSY: Final = "451 4.2.1 the mailbox is locked"
@@ -185,6 +185,8 @@ def test_a_search_is_limited_to_the_chosen_time(page: Page, rig: PageCluster) ->
     page.wait_text("#search-status", "Nothing found")
 
 
+@pytest.mark.nodes
+@pytest.mark.serial
 def test_retry_delivers_a_deferred_message(page: Page, rig: PageCluster, pictures: Path) -> None:
     name = deferred(rig)
     open_story(page, name)

@@ -18,7 +18,7 @@ from tests.rig.waiting import until
 
 from .browser import Page, browser
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
 
 EVIL: Final = "<img src=x onerror=window.hacked=1>"
 

@@ -31,7 +31,7 @@ from tests.rig.servers.smtp_server import DISCONNECT, OK, Sink
 from tests.rig.smtp_client import send
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(180)]
 
 PAGE: Final = "programs.md"
 CLIENTS: Final = {
@@ -78,7 +78,7 @@ async def exit_status(word: str, port: int, directory: Path) -> int:
     program, library = CLIENTS[word]
     needed(word if word == "msmtp" else program, "msmtp nodejs php-cli")
     if library and not await asyncio.to_thread(os.path.exists, library):
-        missing(f"{library} is not installed: make ops-programs")
+        missing(f"{library} is not installed: make test-deps GROUP=ops")
     (directory / "invoice.eml").write_bytes(INVOICE)
     (directory / "example").write_text(
         (f"<?php require '{library}';\n" if program == "php" else "") + example(word, port)

@@ -20,8 +20,6 @@ from tests.rig.cluster.nodes import Stage
 from tests.rig.programs import needed
 from tests.rig.waiting import until
 
-pytestmark = pytest.mark.ops
-
 DEPLOY: Final = Path(__file__).parents[2] / "deploy"
 RULES: Final = DEPLOY / "prometheus" / "smtpraft.rules.yml"
 DASHBOARD: Final = DEPLOY / "grafana" / "smtpraft.json"
@@ -115,7 +113,7 @@ def dashboard_queries() -> Iterator[tuple[str, str]]:
         yield panel, expression
 
 
-@pytest.mark.quick
+@pytest.mark.ops
 def test_promtool_accepts_the_rules_and_their_tests_pass() -> None:
     promtool = needed("promtool", "prometheus")
     for command in (["check", "rules", RULES.name], ["test", "rules", "smtpraft.rules.test.yml"]):
@@ -127,7 +125,6 @@ def test_promtool_accepts_the_rules_and_their_tests_pass() -> None:
     assert example.returncode == 0, example.stdout + example.stderr
 
 
-@pytest.mark.quick
 def test_every_metric_that_is_asked_for_is_in_the_reference() -> None:
     """Without a Prometheus: a renamed metric must not leave an alert asleep."""
     reference = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
@@ -141,7 +138,7 @@ def test_every_metric_that_is_asked_for_is_in_the_reference() -> None:
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.nodes
+@pytest.mark.ops
 async def test_every_query_of_dashboard_and_alerts_finds_something_in_a_live_cluster(tmp_path: Path) -> None:
     needed("prometheus", "prometheus")
     promtool = needed("promtool", "prometheus")

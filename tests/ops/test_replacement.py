@@ -15,9 +15,10 @@ from .public_rack import public_rack
 from .rack import DOMAIN, SERVICES, rack, set_options
 from .steady_mail import SteadyMail
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(1200)]
 
 
+@pytest.mark.serial
 def test_each_node_in_turn_is_wiped_and_replaced_under_load(tmp_path: Path, image: Machine) -> None:
     """From `init`, with the default thresholds. The new node takes and delivers mail without a restart."""
     with rack(tmp_path, image) as made:

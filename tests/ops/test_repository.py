@@ -19,7 +19,7 @@ from tests.rig.waiting import until_blocking
 
 from .machine import machine
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ops, pytest.mark.serial, pytest.mark.timeout(900)]
 
 URL = "http://127.0.0.1:8000/apt"
 LATER = f"{__version__}.1"

@@ -15,7 +15,7 @@ from tests.manual import RUNBOOKS, read, to_type
 from .machine import Machine
 from .rack import DOMAIN, RELAY, Rack, rack, set_options
 
-pytestmark = [pytest.mark.ops, pytest.mark.timeout(400, func_only=True)]
+pytestmark = pytest.mark.timeout(400, func_only=True)
 
 OPERATIONS: Final = "operations.md"
 FILES: Final = "files.md"
@@ -109,7 +109,6 @@ WITH_PROSE: Final = {
 """The runbooks whose text asks for steps between the blocks."""
 
 
-@pytest.mark.quick
 def test_the_runbooks_need_no_loop_and_no_edit_of_a_file() -> None:
     assert not re.search(r"\b(sed|done)\b", "".join(to_type(OPERATIONS)))
 
@@ -141,7 +140,7 @@ LOST: Final = {"Replace a node": (2,), "A majority is lost for good": (2, 3)}
         (start_folders, FILES, "Restore a snapshot"),
     ],
 )
-@pytest.mark.nodes
+@pytest.mark.ops
 def test_a_runbook_does_what_it_says_from_its_first_line(
     tmp_path: Path, image: Machine, start: Callable[[Rack], None], page: str, name: str
 ) -> None:

@@ -16,7 +16,7 @@ from tests.rig.cluster.previous import unbuilt
 from tests.rig.cluster.search import search, send_with_id
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(180)]
 
 
 async def test_an_older_node_is_named_and_is_never_asked_to_ignore_a_filter(

@@ -15,7 +15,7 @@ from tests.rig.waiting import until_blocking
 
 from .machine import Machine, machine
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(600)]
 
 ROOT: Final = Path(__file__).parents[2]
 NODE: Final = "smtpraft@node-1.service"

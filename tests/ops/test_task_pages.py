@@ -18,7 +18,7 @@ from tests.rig.programs import needed
 
 from .domain import NODES, PASSWORD, RESOLVER, USER, WAIT_S, Domain, domain
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
 
 CERTIFICATE: Final = """\
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout NEW.pem -out cert.pem \\

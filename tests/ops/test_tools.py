@@ -14,7 +14,7 @@ from tests.rig.cluster.nodes import Stage
 from tests.rig.smtp_client import send
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(180)]
 
 
 async def typed(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str]:

@@ -49,7 +49,7 @@ from tests.rig.smtp_client import PASSWORD, SmtpClient, outcome_of
 from tests.rig.waiting import LIMIT_S, until
 
 # `func_only`: building the older release takes minutes on a busy machine, and is no part of a test.
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(300, func_only=True)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(300, func_only=True)]
 
 MESSAGES = 300
 """So many each combination of leader and followers takes."""
@@ -115,7 +115,7 @@ def encryption(node: DemoNode) -> dict[str, bool | None]:
 
 
 @pytest.mark.parametrize(
-    "release", [pytest.param(each, marks=[pytest.mark.quick] if each in IN_EVERY_RUN else []) for each in RELEASES]
+    "release", [pytest.param(each, marks=pytest.mark.nodes if each in IN_EVERY_RUN else ()) for each in RELEASES]
 )
 async def test_a_cluster_is_upgraded_under_load(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, release: str
@@ -126,6 +126,7 @@ async def test_a_cluster_is_upgraded_under_load(
 
 @pytest.mark.parametrize("first", ["leader", "follower"])
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.serial
 async def test_the_previous_release_and_this_one_run_side_by_side(
     tmp_path: Path, release: str, previous: Environment, first: str
 ) -> None:
@@ -180,6 +181,7 @@ def kill_children(parent: int) -> None:
 
 
 @pytest.mark.parametrize("release", ["6f1245e8"])
+@pytest.mark.serial
 async def test_nodes_that_run_on_after_the_package_was_replaced_lose_no_mail(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, release: str
 ) -> None:
@@ -224,6 +226,7 @@ async def on_machine(node: DemoNode, *words: str) -> subprocess.CompletedProcess
 
 
 @pytest.mark.parametrize("release", ["69cfb317"])
+@pytest.mark.serial
 async def test_a_cluster_is_upgraded_and_adopts_its_settings_under_load(
     tmp_path: Path, release: str, previous: Environment
 ) -> None:
@@ -277,6 +280,7 @@ async def test_a_cluster_is_upgraded_and_adopts_its_settings_under_load(
 
 
 @pytest.mark.parametrize("release", ["2ee4c895"])
+@pytest.mark.serial
 async def test_a_change_of_the_document_applies_at_once_on_both_releases(
     tmp_path: Path, release: str, previous: Environment
 ) -> None:
@@ -313,7 +317,7 @@ async def test_a_change_of_the_document_applies_at_once_on_both_releases(
         assert not stage.journal.repeats()
 
 
-@pytest.mark.quick
+@pytest.mark.nodes
 async def test_a_node_that_missed_the_new_level_and_an_empty_one_join(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -363,6 +367,7 @@ async def test_a_node_that_missed_the_new_level_and_an_empty_one_join(
             assert not tapped.saw(b"SMTPRAFT")
 
 
+@pytest.mark.serial
 async def test_user_records_wait_for_the_last_node_of_level_2(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -448,6 +453,7 @@ class Modern:
 
 @pytest.mark.parametrize("first", ["leader", "follower"])
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.serial
 async def test_new_features_wait_for_the_last_old_node(
     tmp_path: Path, release: str, previous: Environment, first: str
 ) -> None:
@@ -503,6 +509,7 @@ async def test_new_features_wait_for_the_last_old_node(
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.serial
 async def test_an_old_node_that_comes_back_is_told_to_upgrade(
     tmp_path: Path, release: str, previous: Environment
 ) -> None:
@@ -538,6 +545,7 @@ async def test_an_old_node_that_comes_back_is_told_to_upgrade(
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.serial
 async def test_the_previous_release_declines_what_this_one_wrote(tmp_path: Path, previous: Environment) -> None:
     """There is no way back on the same directory: an old node says so, and leaves the newer database as it is."""
     async with Stage(tmp_path, count=1, expected=(" ERROR ", " CRITICAL ", "Traceback")) as stage:

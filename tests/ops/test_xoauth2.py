@@ -21,7 +21,7 @@ from tests.rig.servers.token_endpoint import CLIENT_ID, CLIENT_SECRET, LIFE_S, U
 from tests.rig.smtp_client import send
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(400)]
 
 DOVECOT = """\
 auth_mechanisms = xoauth2

@@ -1,7 +1,7 @@
 """The situations that Postfix and a node both get, generated from tables. No I/O.
 
 A situation has a domain with up to two mail servers. The first has a fault: at one stage of the session it shows one
-behaviour. The name says all of it, and `make test-parity ARGS='-k NAME'` runs it:
+behaviour. The name says all of it, and `pytest -m '' tests/parity -k NAME` runs it:
 
     mx.rcpt.451_4.7.1.always.healthy.one     route . stage . behaviour . duration . second server . load
     dns.null_mx                              a shape of DNS answers

@@ -34,7 +34,7 @@ from .far_side import PORT, unreachable
 from .fates import State
 from .senders import Node, Postfix, Sender
 
-pytestmark = [pytest.mark.nodes, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(400)]
 
 LIMIT_S: Final = 120.0  # a silent server costs a node its whole connect timeout
 WATCH_S: Final = 40.0  # stuck mail raises a warning after 30 s

@@ -28,7 +28,7 @@ from tests.rig.servers import dns_server
 from .migration import LIMIT_S, Migration, connected
 from .moves import FAR_SERVERS, OFFICE, SERVER, STRANGER, Move
 
-pytestmark = [pytest.mark.slow, pytest.mark.nodes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 ONE, HOST = "one@example.org", "box.lan.example"
 ROOT, WRITER, NOBODY = f"root@{HOST}", "writer@far.example", "nobody@far.example"

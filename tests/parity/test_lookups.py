@@ -30,7 +30,7 @@ from .lookups import CLIENTS, LMTP_PORT, Case, Setup, generate, is_mailbox
 from .migration import Migration, connected
 from .moves import FAR_SERVERS, PASSWORDS, SERVER, STORE
 
-pytestmark = [pytest.mark.slow, pytest.mark.nodes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 SEED: Final = int(os.environ.get("SMTPRAFT_SEED", "1"))
 SETUP_COUNT: Final = 9  # each table is in two

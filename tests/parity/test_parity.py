@@ -1,6 +1,6 @@
 """A node does with each recipient what Postfix does, except where docs/from-postfix.md says otherwise.
 
-A fixed sample runs with `make test-nodes`, and all situations with `make test-parity`.
+A fixed sample runs with `make test-nodes`, and the other situations with `make test-slow`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def test_same_fate(name: str, plays: Plays) -> None:
         if row.example == name and not any(row.covers(situation, each) for each in found):
             problems.append("the difference that docs/from-postfix.md has for this example is gone")
     if problems:
-        report = [*problems, f"again: make test-parity ARGS='-k {name}'", repr(situation)]
+        report = [*problems, f"again: pytest -m '' tests/parity -k {name}", repr(situation)]
         for sender, play in (("Postfix", theirs), ("smtpraft", ours)):
             report += ["", f"{sender}: {'; '.join(map(str, play.fates))}", *play.site.transcript]
         pytest.fail("\n".join(report), pytrace=False)

@@ -59,7 +59,7 @@ class Guest:
     def __init__(self, node: DemoNode, directory: Path, stack: ExitStack) -> None:
         """Boot it, with its files in the new `directory`. Closing `stack` ends it."""
         if not kernel.IMAGE.exists():
-            missing(f"there is no kernel in {kernel.PLACE}: `make power-programs` unpacks it")
+            missing(f"there is no kernel in {kernel.PLACE}: `make test-deps GROUP=power` unpacks it")
         self._node = node
         self._stack = stack
         self.image = directory / "disk"

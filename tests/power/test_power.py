@@ -14,8 +14,8 @@ from tests.power.guests import HOST
 from tests.rig.namespace import own_network
 
 pytestmark = [
-    pytest.mark.nodes,
-    pytest.mark.slow,
+    pytest.mark.ops,
+    pytest.mark.serial,
     pytest.mark.timeout(3600),
     pytest.mark.skipif(platform.machine() != "x86_64", reason="the guests are x86-64, and run this machine's Python"),
 ]

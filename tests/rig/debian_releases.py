@@ -40,7 +40,7 @@ def root_of(release: int) -> Path:
     """Return the root directory of a release, with the packages of a mail store as Debian installs them."""
     root = _place(release)
     if not _is_complete(root):
-        missing(f"there is no Debian {release} in {CACHE}: `make other-debian` makes it")
+        missing(f"there is no Debian {release} in {CACHE}: `make test-deps GROUP=ops` makes it")
     return root
 
 

@@ -1,4 +1,4 @@
-"""Parameters for a test with two sizes: `make test` runs the short form, and the rota the long one."""
+"""Parameters for a test with two sizes: the long form runs in a later tier than the short one."""
 
 from __future__ import annotations
 
@@ -24,6 +24,14 @@ def seeds(values: Iterable[int], *, short: int) -> pytest.MarkDecorator:
             for number, seed in enumerate(values)
         ],
     )
+
+
+def scales(short: float) -> list[object]:
+    """Return two factors for a test that takes minutes: `short` in the tier `slow`, and 1 in `soak`."""
+    return [
+        pytest.param(short, id="short", marks=pytest.mark.slow),
+        pytest.param(1, id=pytest.HIDDEN_PARAM, marks=pytest.mark.soak),
+    ]
 
 
 def examples(long: int) -> int:

@@ -14,6 +14,8 @@ from typing import Final
 
 import pytest
 
+from tests.rig.programs import missing
+
 _CLONE_NEWNET: Final = 0x40000000
 
 ADD_BRIDGE: Final = "link add name wire address 02:00:00:00:00:fe type bridge"
@@ -26,13 +28,13 @@ def own_network(addresses: Sequence[str], more: Sequence[str] = ()) -> Iterator[
     """Enter a new network in which these addresses are this machine's; leave it afterwards.
 
     `more`: lines for ip(8).
-    Skips the test where the kernel does not allow it.
+    Where the kernel does not allow it, the test ends as `missing` says.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     outside = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         if libc.unshare(_CLONE_NEWNET) != 0:
-            pytest.skip(f"a network of its own takes root: {os.strerror(ctypes.get_errno())}")
+            missing(f"a network of its own takes root: {os.strerror(ctypes.get_errno())}")
         try:
             lines = ["link set lo up", *(f"addr add {address} dev lo" for address in addresses), *more]
             subprocess.run(["ip", "-batch", "-"], input="\n".join(lines), check=True, text=True)

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import gc
-from collections.abc import Callable, Generator
-from functools import partial
+from collections.abc import Generator
 from importlib import import_module
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -28,23 +26,6 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
         if not config.getoption("benchmark_enable", False):  # measurements keep Python's 700
             gc.set_threshold(20_000)
         gc.enable()
-
-
-def pytest_sessionstart(session: pytest.Session) -> None:
-    """Keep a worker of xdist from sending what the terminal would not show: four of the six events of a passed test."""
-    config = session.config
-    if config.getoption("verbose") > 0 or config.getoption("durations") is not None or config.getoption("xmlpath"):
-        return
-    for worker in (plugin for plugin in config.pluginmanager.get_plugins() if "sendevent" in vars(type(plugin))):
-        worker.sendevent = partial(_send_if_shown, worker.sendevent)
-
-
-def _send_if_shown(send: Callable[..., None], name: str, **event: Any) -> None:
-    is_passed_fixture = (
-        name == "testreport" and event["data"]["outcome"] == "passed" and event["data"]["when"] != "call"
-    )
-    if not is_passed_fixture and name not in ("logstart", "logfinish"):
-        send(name, **event)
 
 
 def _import_backwards(root: Path) -> None:

@@ -1,6 +1,6 @@
 """The Debian packages that the tests need.
 
-python -m tests.rig.packages mail|ops|faults|power      installs those that are missing, as root; no service is started
+python -m tests.rig.packages nodes|slow|ops|power      installs those that are missing, as root; no service is started
 
 CI runs this before pytest is installed.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -35,7 +36,7 @@ MAIL: Final = {
 LIBRARIES: Final = ("libphp-phpmailer", "libnet-ssleay-perl", "libsasl2-modules")
 """Packages without a program: for php, swaks and Postfix."""
 MAIL_LIBRARIES: Final = ("node-nodemailer", "php-symfony-mailer")
-"""Those of the manual's examples, in the group "ops"."""
+"""Those of the manual's examples, in the groups "slow" and "ops"."""
 DOMAIN: Final = {
     **{name: name for name in ("pebble", "unbound", "postfix", "opendkim", "opendmarc")},
     "knotd": "knot",
@@ -68,24 +69,30 @@ POWER: Final = {
     "depmod": "kmod",
     "ip": "iproute2",
 }
-GROUPS: Final = {"mail": MAIL, "ops": OPS, "faults": FAULTS, "power": POWER}
-"""Each group maps programs to their packages."""
+NODES: Final = {**MAIL, **FAULTS, "chromium": "chromium", "git": "git"}
+SLOW: Final = {**MAIL, **FAULTS, "node": "nodejs", "opendmarc": "opendmarc", "openssl": "openssl"}
+GROUPS: Final = {
+    "nodes": (NODES, LIBRARIES),
+    "slow": (SLOW, LIBRARIES + MAIL_LIBRARIES),
+    "ops": (MAIL | OPS | POWER, LIBRARIES + MAIL_LIBRARIES),
+    "power": (POWER, ()),
+}
+"""For each group: its programs with their packages, and its packages without a program."""
 
 
 def why_not() -> str:
-    """Return why the tests of the group "mail" cannot run here, "" if they can."""
+    """Return why the tests with third-party mail and name servers cannot run here, "" if they can."""
     if os.geteuid() != 0:
         return "a network of its own takes root"
-    missing = _missing("mail")
+    missing = _missing(MAIL, LIBRARIES)
     if not exim.BINARY.exists():
         missing.append("exim4")
-    return f"{', '.join(missing)} missing: make test-internet installs them" if missing else ""
+    return f"{', '.join(missing)} missing: make test-deps installs them" if missing else ""
 
 
-def _missing(group: str) -> list[str]:
-    """Return the group's packages that are not installed. Exim conflicts with Postfix, and is unpacked apart."""
-    packages = {package for program, package in GROUPS[group].items() if shutil.which(program) is None}
-    libraries = {"mail": LIBRARIES, "ops": MAIL_LIBRARIES}.get(group, ())
+def _missing(programs: Mapping[str, str], libraries: Sequence[str]) -> list[str]:
+    """Return the packages that are not installed."""
+    packages = {package for program, package in programs.items() if shutil.which(program) is None}
     packages |= {name for name in libraries if not Path("/usr/share/doc", name).exists()}
     return sorted(packages)
 
@@ -94,9 +101,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.rig.packages")
     parser.add_argument("group", choices=GROUPS)
     group = parser.parse_args().group
-    debian.install(_missing(group))
-    if group == "mail":
-        exim.install()
+    debian.install(_missing(*GROUPS[group]))
+    if group != "power":
+        exim.install()  # it conflicts with Postfix, and is unpacked apart
 
 
 if __name__ == "__main__":

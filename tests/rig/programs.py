@@ -21,7 +21,7 @@ def needed(name: str, package: str) -> str:
 
 
 def missing(words: str) -> NoReturn:
-    """Skip the test. With SMTPRAFT_REQUIRE_PROGRAMS in the environment (`make test-ops` as root sets it), fail it."""
+    """Skip the test. With SMTPRAFT_REQUIRE_PROGRAMS in the environment (as root, the tiers set it), fail it."""
     if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS"):
         pytest.fail(words)
     pytest.skip(words)

@@ -27,6 +27,7 @@ def history(order: RunSpec) -> tuple[object, ...]:
         *(pytest.param(each, marks=pytest.mark.slow) for each in ("crash power", "pause exile")),
     ],
 )
+@pytest.mark.nodes
 def test_a_seed_has_the_same_history_with_and_without_the_smtp_fast_path(
     faults: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -49,6 +50,7 @@ def test_a_seed_has_the_same_history_with_and_without_the_smtp_fast_path(
     assert history(order) == with_front
 
 
+@pytest.mark.nodes
 def test_mail_without_faults_takes_the_fast_path_and_chunks_in_the_formats_of_level_3(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -69,6 +71,7 @@ def test_mail_without_faults_takes_the_fast_path_and_chunks_in_the_formats_of_le
     assert accepted[-1].recipients[0] in {recipient for recipient, _ in check.arguments[1]}
 
 
+@pytest.mark.nodes
 def test_fast_jobs_deliver_messages_with_several_recipients(monkeypatch: pytest.MonkeyPatch) -> None:
     ordinals = set()
     deliver = reporter.fast_delivery

@@ -80,6 +80,7 @@ def test_a_node_that_copies_a_large_message_answers_each_client_with_250(cluster
     assert {len(arrivals) for arrivals in world.traffic.checker.arrivals.values()} == {1}
 
 
+@pytest.mark.nodes
 def test_a_client_waits_on_while_one_entry_takes_half_a_minute_to_arrive(cluster, monkeypatch):
     monkeypatch.setattr(client, "REPLY_TIMEOUT_US", 600 * S)
     world, leader, _, far = cluster

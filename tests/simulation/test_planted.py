@@ -72,16 +72,15 @@ def test_a_switch_turns_on_its_own_bug_and_no_other(monkeypatch: pytest.MonkeyPa
 
 
 @needs_lane
-@pytest.mark.parametrize(
-    "bug", [QUICK[0], *(pytest.param(bug, marks=pytest.mark.costly) for bug in QUICK[1:])], ids=lambda bug: bug.name
-)
+@pytest.mark.parametrize("bug", QUICK, ids=lambda bug: bug.name)
+@pytest.mark.nodes
 def test_a_planted_bug_is_caught(copy: PlantedCopy, bug: Bug) -> None:
-    """`make simulate-again` hunts all of them."""
+    """`make simulate` hunts all of them."""
     assert copy.hunt(bug, seeds=20, timeout_s=100).seed is not None
 
 
 @needs_lane
-@pytest.mark.costly
+@pytest.mark.nodes
 @pytest.mark.parametrize("bug", [LANE_UNUSED], ids=[pytest.HIDDEN_PARAM])
 def test_a_hunt_that_does_not_use_the_fast_path_is_an_error(copy: PlantedCopy, bug: Bug) -> None:
     with pytest.raises(RuntimeError, match="the lane is not on: nothing went through round"):

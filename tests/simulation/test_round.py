@@ -43,9 +43,8 @@ def facts_without_the_round(plan: Plan) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("first", [2, pytest.param(1000, marks=pytest.mark.slow)])
-@pytest.mark.parametrize(
-    "is_direct", [pytest.param(False, marks=pytest.mark.costly), True], ids=["by the driver", "by itself"]
-)
+@pytest.mark.parametrize("is_direct", [False, True], ids=["by the driver", "by itself"])
+@pytest.mark.nodes
 def test_a_seed_has_the_same_history_with_and_without_the_compiled_ready_handler(
     is_direct: bool, first: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -318,6 +318,7 @@ def diverge_and_fall_behind(scene):
 
 
 @pytest.mark.parametrize("is_decided", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.nodes
 def test_the_leaders_snapshot_waits_until_the_copy_of_a_differing_database_is_safe(scene, is_decided):
     scene = scene()
     wrong = diverge_and_fall_behind(scene)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from smtpraft.cluster.health.succession import GAVE_UP_S
 from smtpraft.cluster.membership.priority import AGAIN_S
 from smtpraft.tools.simulator import process
@@ -11,6 +13,7 @@ from smtpraft.tools.simulator.sick.kinds import sicken
 from smtpraft.tools.simulator.timeline import S
 
 
+@pytest.mark.nodes
 def test_a_preferred_node_leads_again_only_a_minute_after_its_database_hung(calm, monkeypatch):
     options_of = process.options_of
     monkeypatch.setattr(

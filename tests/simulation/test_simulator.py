@@ -44,6 +44,7 @@ def run_checked(order: RunSpec) -> RunResult:
     return result
 
 
+@pytest.mark.nodes
 def test_the_invariants_hold_on_fixed_seeds() -> None:
     results = [run_checked(RunSpec(seed)) for seed in QUICK]
     assert sum(result.commits for result in results) > 200, "a cluster that commits nothing proves nothing"
@@ -95,6 +96,7 @@ def assert_same_in_pure_python(seeds: Sequence[int], python: str = sys.executabl
 @pytest.mark.parametrize(
     "seeds", [QUICK[:2], pytest.param((*QUICK[2:], *SICK), marks=pytest.mark.slow)], ids=["two", "more"]
 )
+@pytest.mark.nodes
 def test_a_seed_has_the_same_history_in_pure_python_and_under_another_hash_seed(seeds: Sequence[int]) -> None:
     """Otherwise a failure could not be reproduced."""
     assert_same_in_pure_python(seeds)

@@ -8,15 +8,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.rig.programs import missing
+
 from .launch import launch, obstacle, read_ledger
 from .plan import FAR_NODE, trial
 
-pytestmark = [pytest.mark.swarm, pytest.mark.privileged, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(600)]
 
 
 def test_a_node_that_lags_behind_large_mail_refuses_nothing_and_repeats_nothing(tmp_path: Path) -> None:
     if reason := obstacle():
-        pytest.skip(reason)
+        missing(reason)
     assert launch(replace(trial(FAR_NODE), source="init"), tmp_path) == [], f"logs and ledger: {tmp_path}"
     ledger = read_ledger(tmp_path)
     assert ledger is not None

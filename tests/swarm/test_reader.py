@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.rig.programs import missing
+
 from .launch import launch, obstacle
 from .ledger import Copy, Ledger, Sent
 from .plan import Plan
@@ -14,11 +16,10 @@ from .reader import wrong_outcomes
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-@pytest.mark.swarm
-@pytest.mark.privileged
+@pytest.mark.serial
 def test_a_reader_that_changes_nodes_gets_each_final_outcome_once(tmp_path: Path) -> None:
     if reason := obstacle():
-        pytest.skip(reason)
+        missing(reason)
     plan = Plan(1, 0, 3, workers=0, filters=(), greylist_s=0, log_entries=10, source="files")
     assert launch(plan, tmp_path, "tests.swarm.reader") == [], f"logs and ledger: {tmp_path}"
 

@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.rig.programs import missing
+
 from .launch import obstacle
 from .plan import ROLES, SICKNESSES, STRAINS, Plan, trial
 from .table import run_row
 
-pytestmark = [pytest.mark.swarm, pytest.mark.privileged, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("kind", SICKNESSES)
@@ -28,6 +30,6 @@ def test_hard_times_for_all_cause_no_election_rebuild_or_move(tmp_path: Path, ki
 
 def check(plan: Plan, tmp_path: Path, is_benchmark: bool) -> None:
     if reason := obstacle():
-        pytest.skip(reason)
+        missing(reason)
     _, faults = run_row(plan, tmp_path, judges_times=is_benchmark)
     assert faults == [], f"logs and ledger: {tmp_path}"

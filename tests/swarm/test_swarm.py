@@ -1,4 +1,4 @@
-"""One minute of the swarm, two with sick machines, and the short form of `--changes`. `__main__.py` runs others."""
+"""The swarm with fixed seeds, from one minute to the soak. `__main__.py` runs other seeds."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from typing import Final
 
 import pytest
 
-from .launch import launch, obstacle, replay_hint
-from .plan import Plan, changing, choose
+from tests.rig.programs import missing
 
-pytestmark = [pytest.mark.swarm, pytest.mark.privileged, pytest.mark.nodes, pytest.mark.timeout(600)]
+from .launch import launch, obstacle, replay_hint
+from .plan import Plan, changing, choose, soak
+
+pytestmark = [pytest.mark.nodes, pytest.mark.serial, pytest.mark.timeout(600)]
 
 SEED: Final = 21
 CHANGES_SEED: Final = 200
@@ -39,7 +41,34 @@ def test_the_promises_hold_with_sick_machines_among_the_faults(tmp_path: Path) -
     check(plan, tmp_path)
 
 
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    "seed",
+    [
+        2,  # no workers, no filters, adopts the document
+        5,  # two workers, a milter, runs from files
+        12,  # five nodes, one worker, both filters
+    ],
+    ids="seed-{:02}".format,
+)
+def test_the_promises_hold_for_five_minutes(tmp_path: Path, seed: int) -> None:
+    check(choose(seed, 300), tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_all_nodes_follow_200_changes_of_settings(tmp_path: Path) -> None:
+    check(changing(1, 200), tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_memory_descriptors_and_threads_do_not_grow_over_200_000_messages(tmp_path: Path) -> None:
+    check(soak(1, 200_000), tmp_path)
+
+
 def check(plan: Plan, tmp_path: Path) -> None:
     if reason := obstacle():
-        pytest.skip(reason)
+        missing(reason)
     assert launch(plan, tmp_path) == [], f"logs and ledger: {tmp_path}; again: {replay_hint(plan)}"

@@ -11,8 +11,8 @@ from typing import Final
 import pytest
 
 ROOT: Final = Path(__file__).parents[2]
-SHARED: Final = frozenset({"rig", "manual", "rota", "everything", "suites"})
-"""The rig, and the three modules that say which test runs where."""
+SHARED: Final = frozenset({"rig", "manual", "tiers"})
+"""The rig, and the two modules that say which test runs where."""
 # Parsing all tests would take seconds, and the formatter leaves only these forms.
 IMPORT: Final = re.compile(r"\n *(?:import (tests\S*)|from ((?:\.|tests\b)\S*) import (\([^)]*|.*))")
 

@@ -171,6 +171,7 @@ async def test_invalid_json_is_400(bench: Bench, charset: str, body: str) -> Non
     assert bench.queue.calls == []
 
 
+@pytest.mark.nodes
 async def test_nothing_changes_by_get_and_nothing_large_is_read(bench: Bench) -> None:
     assert (await bench.ask("GET", "/v1/queue/delete")).status == 404
     assert (await bench.ask("GET", "/v1/leader/transfer")).status == 405

@@ -57,6 +57,7 @@ async def send(node: Daemon, *recipients: str, source: str = "127.0.0.1") -> Non
     await asyncio.to_thread(talk)
 
 
+@pytest.mark.nodes
 async def test_the_figures_survive_a_restart(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     replies = {"gone@example.net": "550 5.1.1 no such user", "full@example.net": "452 4.2.2 mailbox full"}
     async with Sink(lambda stage, said: replies.get(said, OK)) as relay:

@@ -57,6 +57,7 @@ def ssha(password: bytes) -> str:
     return "{SSHA256}" + base64.b64encode(hashlib.sha256(password + b"salt").digest() + b"salt").decode()
 
 
+@pytest.mark.nodes
 async def test_a_list_follows_its_file_and_keeps_what_was_added_by_hand(shell: Shell) -> None:
     index, replace = shell.node.mail.lists.index, "list import block FILE --replace"
     assert (await shell.run("block Spam.example --expire 7d --comment flood"))["entries"] == ["@spam.example"]
@@ -110,6 +111,7 @@ async def test_aliases_follow_their_source_and_no_other_is_touched(shell: Shell)
     assert [alias.name for alias in aliases.list()] == [BOB, CLEO, "root@example.org"]
 
 
+@pytest.mark.nodes
 async def test_an_account_changes_only_when_its_hash_does(shell: Shell) -> None:
     records, users = shell.node.mail.records, shell.node.mail.accounts.logins.users
     replace, stored = "user import FILE --replace --domain example.org", records.of(Space.USERS)

@@ -1,1 +1,1 @@
-"""aiosmtpd's own tests against our two engines: `make test-aiosmtpd`."""
+"""aiosmtpd's own tests against our two engines. `test_aiosmtpd.py` starts them."""

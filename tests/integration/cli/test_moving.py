@@ -16,7 +16,7 @@ from smtpraft.node.settings.loading import load
 from tests.rig.cluster.machines import Machines, loopback_machines
 from tests.rig.waiting import until
 
-pytestmark = [pytest.mark.nodes, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 OFF = "--old-machine-is-off"
 

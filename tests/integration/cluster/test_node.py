@@ -118,6 +118,7 @@ async def test_everything_is_there_after_a_restart(cluster: Cluster) -> None:
     assert await node.replicate(b"k=last") == "49"
 
 
+@pytest.mark.nodes
 async def test_the_log_is_compacted_and_the_cluster_continues(tmp_path: Path) -> None:
     cluster = SteadyCluster(tmp_path, 3, max_log_entries=200, snapshot_threshold=100)
     await cluster.start_all()
@@ -164,6 +165,7 @@ async def test_members_are_listed_by_the_successor_of_a_leader_that_has_just_die
         await cluster.close()
 
 
+@pytest.mark.nodes
 async def test_a_member_that_answers_pings_and_no_heartbeats_does_not_move_the_leader(tmp_path: Path) -> None:
     cluster = SteadyCluster(tmp_path, 3, election_timeout_ms=900)
     await cluster.start_all()
@@ -322,6 +324,7 @@ async def test_a_late_duplicate_open_inherits_nothing_from_the_previous_session(
         await cluster.close()
 
 
+@pytest.mark.nodes
 async def test_a_write_that_was_overtaken_by_a_truncation_is_not_durable(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     await cluster.start_all()
@@ -432,6 +435,7 @@ async def test_the_apply_backlog_is_bounded(tmp_path: Path) -> None:
         await cluster.close()
 
 
+@pytest.mark.nodes
 async def test_applying_waits_while_the_state_machines_disk_is_full(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     node = await cluster.start(NodeId("n1"))

@@ -47,6 +47,7 @@ def sent_bytes(node):
     return sum(stats.sent_bytes for stats in node.traffic().values())
 
 
+@pytest.mark.nodes
 async def test_the_leader_sends_at_most_one_body_for_each_command(cluster, monkeypatch):
     monkeypatch.setattr(payload_cache, "WAIT_STEP_S", 600)
     leader, nodes = await cluster.leader(), cluster.nodes.values()

@@ -161,6 +161,7 @@ async def test_a_change_that_is_only_late_is_not_reported_as_refused(
     await until(lambda: len(leader.members()) == 2 if operation == "remove" else not leader.is_leader)
 
 
+@pytest.mark.nodes
 async def test_a_leader_whose_disk_hangs_hands_over_to_a_voter(cluster: Cluster) -> None:
     """Though a learner has as much of the log, and was heard of first."""
     leader = await cluster.leader()

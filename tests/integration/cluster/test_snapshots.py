@@ -75,6 +75,7 @@ async def left_behind(cluster: Cluster, node_id: NodeId, absent: set[NodeId]) ->
     absent.clear()
 
 
+@pytest.mark.nodes
 async def test_a_member_that_was_away_catches_up_by_snapshot(cluster: Cluster, absent: set[NodeId]) -> None:
     await left_behind(cluster, N3, absent)
     node = await cluster.start(N3)
@@ -86,6 +87,7 @@ async def test_a_member_that_was_away_catches_up_by_snapshot(cluster: Cluster, a
     assert sorted(path.name for path in (cluster.folder / "n3" / "snapshot").iterdir()) == []
 
 
+@pytest.mark.nodes
 async def test_compaction_gets_no_turn_between_making_a_snapshot_and_holding_its_entries(cluster, absent, monkeypatch):
     """The member would need a second snapshot."""
     thaw, is_kept = snapshots.Snapshots._thaw, []
@@ -101,6 +103,7 @@ async def test_compaction_gets_no_turn_between_making_a_snapshot_and_holding_its
     assert is_kept == [True]
 
 
+@pytest.mark.nodes
 async def test_a_request_for_chunks_that_was_lost_with_its_connection_is_sent_again(
     cluster: Cluster, absent: set[NodeId], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,6 +124,7 @@ async def test_a_request_for_chunks_that_was_lost_with_its_connection_is_sent_ag
     assert [have.offset for have in lost] == [0]
 
 
+@pytest.mark.nodes
 async def test_a_node_restarts_from_the_installed_snapshot(cluster: Cluster, absent: set[NodeId]) -> None:
     await left_behind(cluster, N2, absent)
     node = await cluster.start(N2)
@@ -132,6 +136,7 @@ async def test_a_node_restarts_from_the_installed_snapshot(cluster: Cluster, abs
     assert installs(node) == 0
 
 
+@pytest.mark.nodes
 async def test_two_members_share_one_copy_and_it_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, absent: set[NodeId]
 ) -> None:

@@ -99,6 +99,7 @@ BAD = {  # the event; the good messages that are returned; the time until `statu
     "store-knows-nobody": (Event("store", fault=NO_USER), ALL, WHEN_TEN_RETURN),
 }
 QUICK = ("typos-by-relay", "40-unknown-users", "refuses-all", "port-25-closed")
+TIERS = {10: pytest.mark.soak, 1000: pytest.mark.slow, 50_000: pytest.mark.soak}
 TOO_LONG = ("refuses-for-30-hours", 50_000)  # a million attempts
 
 
@@ -109,7 +110,7 @@ def cases(days):
             volume,
             [bound[place] for bound in bounds],
             id=f"{volume}-{name}",
-            marks=() if volume == 10 and name in QUICK else [pytest.mark.slow, pytest.mark.timeout(900)],
+            marks=() if volume == 10 and name in QUICK else [TIERS[volume], pytest.mark.timeout(900)],
         )
         for place, volume in enumerate(TIMES_S)
         for name, (event, *bounds) in days.items()

@@ -105,7 +105,9 @@ def peak_mib(node: Served) -> int:
 
 
 @pytest.mark.parametrize(
-    "form", [QUICK, pytest.param(WHOLE, marks=[pytest.mark.slow, pytest.mark.timeout(300)])], ids=["quick", "whole"]
+    "form",
+    [QUICK, pytest.param(WHOLE, marks=[pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(300)])],
+    ids=["quick", "whole"],
 )
 @pytest.mark.nodes
 async def test_large_messages_are_all_taken_and_small_ones_pass_by(tmp_path: Path, form: Form) -> None:
@@ -137,7 +139,7 @@ async def test_small_messages_finish_while_large_ones_wait_for_memory(
 
 
 @pytest.mark.slow
-@pytest.mark.nodes
+@pytest.mark.serial
 async def test_large_messages_that_are_never_finished_give_way(tmp_path: Path) -> None:
     """They would hold their memory until `smtp.data_timeout_s` is over: three minutes."""
     with served(tmp_path, DELIVERY__ROUTES="*=discard:", **QUICK.settings) as node:

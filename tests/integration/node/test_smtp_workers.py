@@ -96,7 +96,12 @@ def one_per_worker(smtp_port: int, admin_port: int) -> list[smtplib.SMTP]:
     ("file", "text"),
     [
         pytest.param("_version.py", '__version__ = "99.0"\n', id="another release"),
-        pytest.param("node/workers/worker.py", "raise ImportError('half')\n", id="half of one", marks=pytest.mark.slow),
+        pytest.param(
+            "node/workers/worker.py",
+            "raise ImportError('half')\n",
+            id="half of one",
+            marks=[pytest.mark.slow, pytest.mark.serial],
+        ),
     ],
 )
 def test_a_package_that_is_replaced_under_a_running_node_stops_no_mail(tmp_path: Path, file: str, text: str) -> None:

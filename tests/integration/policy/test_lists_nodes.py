@@ -15,7 +15,7 @@ from tests.rig.cluster.commands import run, smtpraft
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.waiting import LIMIT_S, until
 
-pytestmark = [pytest.mark.nodes, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(400)]
 
 SETTINGS: Final = PATIENT | {
     "SMTP__WORKERS": "1",

@@ -104,7 +104,6 @@ async def test_the_signature_follows_the_from_field_that_a_handler_leaves(
     assert f"message leaves unsigned user='{ANN}' from='lee@mx.test'" in caplog.text
 
 
-@pytest.mark.nodes
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", ["0", "1"])
 def test_a_node_follows_its_file_and_then_the_document(

@@ -13,7 +13,7 @@ from benches.system.realmail.suite import why_not
 from benches.system.realmail.workloads import KEYED
 from tests.rig.programs import missing
 
-pytestmark = [pytest.mark.nodes, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(400)]
 
 
 def trial(module: str, *options: str) -> str:

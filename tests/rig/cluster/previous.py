@@ -23,7 +23,7 @@ RELEASES: Final = {"4d336be": 1, "d13857e": 2, "69cfb317": 3, "6f1245e8": 4, "2e
 """Their commits, oldest first, each with the level that it supports."""
 FIRST: Final = "4d336be"
 IN_EVERY_RUN: Final = tuple(release for release in RELEASES if release not in ("d13857e", "6f1245e8"))
-"""The short forms of these are in `make test-nodes`. Those of the others take turns."""
+"""The short forms of these are in `make test-nodes`. Those of the others are in `make test-ops`."""
 
 
 def unbuilt(ref: str, directories: pytest.TempPathFactory) -> dict[str, str]:

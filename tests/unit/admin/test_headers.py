@@ -47,7 +47,7 @@ def test_fields_keep_their_order_and_are_bounded() -> None:
         b"=?a",
         b"=?utf-8?q?",
         b"=?utf-8?q?a",
-        pytest.param(b"=?utf-8?q??=", marks=pytest.mark.costly),
+        pytest.param(b"=?utf-8?q??=", marks=pytest.mark.nodes),
         b"?=",
         b"=?x?b?=?",
         b"a\r\n ",

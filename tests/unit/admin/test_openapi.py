@@ -21,7 +21,7 @@ def description() -> dict[str, Any]:
     return dict(json.loads(describe(all_handlers())))
 
 
-@pytest.mark.costly
+@pytest.mark.nodes
 def test_the_description_is_valid_openapi() -> None:
     validate(description(), cls=OpenAPIV31SpecValidator)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from smtpraft.consensus import LogConflict, LogLost
 from smtpraft.types import NodeId
 from tests.rig import long_forms
@@ -155,6 +157,7 @@ def test_safety_holds_while_disks_lose_synced_data(seed: int) -> None:
         Day(each, rot=True).live()
 
 
+@pytest.mark.nodes
 def test_safety_breaks_if_nodes_ignore_the_loss_of_synced_data() -> None:
     """The test above can fail: without the abstention what is committed gets lost, and there are two leaders a term."""
     unseen = {"Election Safety", "Leader Completeness"}

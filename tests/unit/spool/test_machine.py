@@ -610,6 +610,7 @@ def test_queries_use_their_indexes(bench: AppliedSpool) -> None:
 
 
 @long_forms.sizes("batches", short=4, long=10)
+@pytest.mark.nodes
 def test_a_queue_larger_than_the_cache_is_listed_in_pages(bench: AppliedSpool, batches: int) -> None:
     data = commands.encode_accept(ENVELOPE, [b"x"])
     for _ in range(batches):

@@ -115,6 +115,7 @@ def test_other_log_handlers_get_a_record(caplog: pytest.LogCaptureFixture) -> No
     assert caplog.messages[0].startswith(f"Reception id={message_id(42)} ")
 
 
+@pytest.mark.nodes
 def test_events_beyond_the_buffer_are_dropped_and_counted() -> None:
     reading, writing = os.pipe()
     try:

@@ -155,6 +155,7 @@ def test_a_sync_that_failed_beside_the_applying_stops_the_next_batch(
     bench.machine.close()
 
 
+@pytest.mark.nodes
 def test_sqlites_own_log_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With no pause between batches, nobody calling `checkpoint`, and a reader now and then."""
     monkeypatch.setattr(checkpointer, "PAGES_MIN", 50)

@@ -83,6 +83,7 @@ def damage(data: bytearray, random: Random) -> None:
 
 @pytest.mark.parametrize("how", ["closed", "killed", "moved"])
 @long_forms.sizes("places", short=PLACES // 2, long=PLACES)
+@pytest.mark.nodes
 def test_a_read_never_returns_corrupt_data(
     tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch, places: int
 ) -> None:

@@ -6,6 +6,8 @@ import random
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from smtpraft.fastlog import Compacted
 from smtpraft.spool import commands
 from smtpraft.spool.errors import SpoolDamaged
@@ -41,6 +43,7 @@ def accept_in_parts(bench: AppliedSpool, upload: int, *, after_first: bool = Fal
 
 
 @long_forms.sizes("runs", short=20, long=150)
+@pytest.mark.nodes
 def test_damage_anywhere_changes_no_message_and_loses_none_in_silence(
     bench: AppliedSpool, tmp_path: Path, runs: int
 ) -> None:

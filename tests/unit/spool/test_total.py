@@ -185,6 +185,7 @@ def test_each_stale_page_is_found_or_changes_no_answer(life: Life, tmp_path: Pat
 
 @pytest.mark.usefixtures("either_size")
 @long_forms.sizes("bits", short=40, long=2000)
+@pytest.mark.nodes
 def test_a_flipped_bit_is_found_or_changes_no_answer(life: Life, tmp_path: Path, bits: int) -> None:
     """Every other bit is near the start of a page, among the headers and pointers."""
     found = 0

@@ -286,6 +286,7 @@ def test_resets_and_refusals_do_not_make_a_peer_dead_that_is_still_heard(run: Ru
     run(test())
 
 
+@pytest.mark.nodes
 def test_a_silent_peer_is_disconnected_and_reconnected(run: Run, ports: Iterator[list[int]]) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster, child(cluster) as process:

@@ -430,6 +430,7 @@ def histories(draw: random.Random) -> tuple[Entries, dict[int, Entries]]:
 
 
 @long_forms.seeds(range(10), short=1)
+@pytest.mark.nodes
 def test_whatever_is_left_of_any_history_is_saved_or_named(tmp_path: Path, seed: int) -> None:
     for run in range(10 * seed, 10 * seed + 10):
         (folder := tmp_path / f"run-{run}").mkdir()

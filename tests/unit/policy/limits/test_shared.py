@@ -228,7 +228,7 @@ async def test_an_invalid_batch_is_declined_as_a_whole(wrong: dict[str, Any]) ->
         assert not any(any(table._data[:].strip(b"\0")) for table in node._tables)
 
 
-@pytest.mark.parametrize("tries", [20_000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("tries", [20_000, pytest.param(1_000_000, marks=[pytest.mark.soak, pytest.mark.timeout(900)])])
 async def test_a_flood_of_strangers_changes_neither_memory_nor_the_rate_of_the_exchange(tries: int) -> None:
     async with Members() as members:
         members.passes("1", "has passed")

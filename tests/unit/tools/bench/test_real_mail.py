@@ -184,6 +184,7 @@ def test_a_slow_moment_of_the_machine_does_not_count_against_a_build() -> None:
     assert tables.cpu_against_before(Figures(values=values))[1] == [["sendmail", "0.80", ""], ["mx", "0.90", "0.50"]]
 
 
+@pytest.mark.nodes
 def test_sendmail_runs_through_the_launcher_of_the_package(tmp_path: Path) -> None:
     deb = pytest.importorskip("release.deb", reason="not in a tree of the source")
     (sendmail,) = map(Path, sendmail_of(THIS_BUILD, tmp_path / "package"))
