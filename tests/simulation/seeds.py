@@ -145,5 +145,6 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     (RunSpec(74736116, seconds=20), "a deposed leader that alone could win had its whole delay before each campaign"),
     (RunSpec(388453056, seconds=20), "a node waited for ever while two members in turn promised it a snapshot"),
     (RunSpec(11796958, seconds=20), "a bug of the simulator: it expected a stall though most nodes were just starved"),
+    (RunSpec(336298136, seconds=20), "a bug of the simulator: it did not probe a voter that a late `replace` demoted"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

@@ -173,7 +173,8 @@ class Liveness:
         for _ in range(duration_us // STEP_US):
             if 0 <= self._probe_at <= timeline.now and not self._has_backlog():
                 self._probe_at = timeline.now + PROBE_US
-                probes = {host: self._probe(host) for host in self._voters()}
+                # A watched node is a learner for a while, if a `replace` from before this phase takes effect.
+                probes = {host: self._probe(host) for host in dict.fromkeys([*self._voters(), *self._watched])}
                 self._rounds.append([probes[host] for host in self._watched])
             before = self._world.elections
             self._world.wait(STEP_US)
