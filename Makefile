@@ -79,7 +79,7 @@ test: .venv/.test ## the tests without a tier's marker. Each tier takes TESTS=PA
 	@$(PYTEST) -m "not (nodes or slow or ops or soak)" --junit-xml=build/$@.xml \
 		$(if $(strip $(TESTS)),,--numprocesses 3 $(BY_FILE) $(END_HANGS)) $(TESTS) $(ARGS)
 
-test-nodes: .venv/.interface ## real nodes under faults, and third-party servers; some tests need root
+test-nodes: .venv/.interface ## real nodes under faults, and third-party servers; as root it installs their packages
 	@$(INSTALL)
 	@$(call TIER,nodes,--numprocesses $(NODE_PROCESSES) $(END_HANGS))
 
