@@ -137,6 +137,10 @@ class DestinationQueue:
         """True if the destination is down and its next probe is not due yet."""
         return self.outage is not None and now < self.outage.retry_at
 
+    def has_mail_of_others(self, sender: str) -> bool:
+        """True if jobs of other senders than `sender` are due here."""
+        return len(self.ready) > self.ready.count(sender)
+
     def slots_allowed(self, now: float) -> int:
         """Return how many couriers may run now.
 
@@ -410,7 +414,7 @@ class Job:
     __slots__ = (
         *("_item", "_recipients", "due_ms", "epoch", "is_fast", "ordinals", "outcome", "queue", "reported", "state"),
         *("accepted_ms", "addresses", "client", "has_ended", "id", "offset", "origin", "sender", "size_bytes"),
-        "expand",
+        *("expand", "has_waited_for_room"),
     )
 
     if TYPE_CHECKING:  # only a fast job has these; see `FastMessage`. Its `epoch` is its log index.
@@ -440,6 +444,8 @@ class Job:
         """The reported attempt number of each recipient, by ordinal. While BUSY: of the deliveries reported so far."""
         self.outcome: Reportable | None = None
         """The last reported outcome, until the cluster answers. It may be applied, and the job retried, before that."""
+        self.has_waited_for_room = False
+        """True from the end of `TextMemory.wait_for_room` until the attempt has a result."""
 
     @property
     def item(self) -> Item:

@@ -76,8 +76,26 @@ class TextMemory:
         """Return the job's text, for the caller to `release`.
 
         Raises:
-            GaveWay: there is no room, and `PATIENCE_S` has passed or `gives_way` has returned True.
+            GaveWay: as `take_room`.
             MessageNotFound, SpoolDamaged: as `body`.
+        """
+        text = await self.take_room(job, gives_way)
+        try:
+            async with text.lock:
+                text.content = text.content or await self._body(job.item.info)
+        except BaseException:
+            self.release(text)
+            raise
+        return text
+
+    async def take_room(self, job: Job, gives_way: Callable[[], bool]) -> HeldText:
+        """Return room for the job's text, for the caller to `release`.
+
+        A job that comes from `wait_for_room` may have lost its room to a slow greeting. It now waits first in line, and
+        as long as it takes: else it could lose the room each time, and never make an attempt.
+
+        Raises:
+            GaveWay: there is no room, and `gives_way` has returned True or the job should go to `wait_for_room`.
         """
         info = job.item.info
         text = self._ask(job, info.id, info.size_bytes)
@@ -87,10 +105,9 @@ class TextMemory:
             waited_s = 0.0
             while not await _is_set_within(text.has_room, GIVE_WAY_S):
                 waited_s += GIVE_WAY_S
-                if waited_s >= PATIENCE_S or self.is_behind_others(job) or gives_way():
+                has_lost_patience = waited_s >= PATIENCE_S and not job.has_waited_for_room
+                if has_lost_patience or self.is_behind_others(job) or gives_way():
                     raise GaveWay
-            async with text.lock:
-                text.content = text.content or await self._body(info)
         except BaseException:
             self.release(text)
             raise
@@ -103,7 +120,7 @@ class TextMemory:
         """
         size_bytes = job.size_bytes if job.is_fast else job.item.info.size_bytes
         pool = self._pool_for(size_bytes)
-        if not pool.set_aside or size_bytes <= TINY_BYTES:
+        if not pool.set_aside or size_bytes <= TINY_BYTES or job.has_waited_for_room:
             return False
         flow, text = _flow_of(job, size_bytes), self._texts.get(job.item.info.id)
         return flow[:2] in pool.set_aside and not (text and text.flow) and not pool.shares.room(flow)
@@ -111,12 +128,14 @@ class TextMemory:
     async def wait_for_room(self, job: Job, resume: Callable[[Job], None]) -> None:
         """Wait for room for a job that has no courier, then `resume` it, and keep the room until it is read."""
         queue, info = job.queue, job.item.info
+        job.has_waited_for_room = False  # it joins the end of the line
         text, is_read = self._ask(job, info.id, info.size_bytes), asyncio.Event()
         set_aside, names = text.pool.set_aside, _flow_of(job, info.size_bytes)[:2]
         set_aside[names] += 1
         try:
             await text.has_room.wait()
             self._awaited[job] = is_read
+            job.has_waited_for_room = True
             resume(job)
             for _ in range(round(KEPT_S / GIVE_WAY_S)):
                 is_coming = job.state in (JobState.READY, JobState.BUSY) and not (queue.suspended or queue.outage)
@@ -166,7 +185,7 @@ class TextMemory:
             text.pool.waiting.discard(text)
             self._admit(flow, text)
         elif text.flow is None:
-            text.pool.waiting.add(flow, text)
+            text.pool.waiting.add(flow, text, first=job.has_waited_for_room)
         return text
 
     def _pool_for(self, size_bytes: int) -> _Pool:

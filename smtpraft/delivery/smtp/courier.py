@@ -149,7 +149,7 @@ class SmtpCourier:
         may_connect = not self._has_hung_up and not self._queue.evidence.has_failures
         if job.is_fast and is_simple(job) and may_connect and self._reusable_connection() is None:
             await self._attempt_first(job)
-        elif self._source.texts.is_behind_others(job):
+        elif self._queue.connections and self._source.texts.is_behind_others(job):  # keep no room for a silent server
             self._source.wait_for_room(job)
             await asyncio.sleep(0)  # thousands of such messages may be due
         else:
@@ -202,9 +202,9 @@ class SmtpCourier:
         """True if a job that waits for memory should give up its attempt, mostly for another sender's mail."""
         if self._source.draining or not job.current:
             return True
-        connection, ready, sender = self._connection, self._queue.ready, sender_of(job.item.info)
+        connection, sender = self._connection, sender_of(job.item.info)
         site = connection and connection.site
-        return len(ready) > ready.count(sender) or bool(site and site.is_turn_over(lambda other: other == sender))
+        return self._queue.has_mail_of_others(sender) or bool(site and site.is_turn_over(lambda other: other == sender))
 
     async def _handle_error(self, job: Job, error: Exception, pending: Sequence[Recipient], answered: Answered) -> bool:
         """Add what `error` means for `pending` to `answered`. Return True if the job only lacks a free connection."""
@@ -252,6 +252,7 @@ class SmtpCourier:
             except (GaveWay, MessageNotFound):
                 answered = []  # only failures: an attempt keeps its text while it has unreported deliveries
         if answered:
+            job.has_waited_for_room = False
             self._source.conclude(job, answered, text.content, self._peer, self._loop.time() - started)
         elif isinstance(text.read_error, MessageNotFound) and not job.reported:
             self._source.doubt(job)

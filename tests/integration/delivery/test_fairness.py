@@ -14,8 +14,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from smtpraft.delivery import dispatcher, memory, queues
+from smtpraft.delivery import couriers, dispatcher, memory, queues
+from smtpraft.delivery.destination import AWAITING_TRIAL_MAX
 from smtpraft.delivery.internet.sites import Sites
+from smtpraft.delivery.poison.guard import PoisonGuard
 from smtpraft.delivery.smtp import pipeline
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from tests.integration.delivery.failing_sandbox import Scripted
@@ -174,6 +176,66 @@ async def test_mail_that_waits_for_memory_gives_up_its_connections_and_does_not_
     assert (provider.open_sessions, provider.received) == (0, [])
     assert len(provider.sessions) <= 10
     await assert_all_arrives_once(site)
+
+
+async def test_mail_that_has_waited_for_memory_arrives_although_its_room_expires_before_each_greeting(
+    site, monkeypatch
+):
+    monkeypatch.setattr(memory, "KEPT_S", 10.0)
+    site.sinks["slow"].delay_s = {"connect": 12.0, "dot": 15.0}
+    for number in range(12):
+        site.send("shop", [f"{number}.slow"], LARGE)
+    await site.sinks["slow"].wait_received(12, 200)
+    await assert_all_arrives_once(site)
+
+
+async def test_silent_servers_get_no_room_while_their_senders_other_mail_waits_for_memory(site):
+    site.sinks["slow"].delay_s = {"dot": 8.0}
+    for number in range(4):
+        site.send("shop", [f"{number}.slow"], LARGE)
+    await asyncio.sleep(6)
+    for number in range(18):
+        site.send("shop", [f"{number}.mute"], LARGE)
+    await asyncio.sleep(20)
+    assert (len(site.sinks["slow"].received), site.delivery.message_bytes) == (4, 0)
+
+
+@pytest.fixture
+def all_is_suspect(rig, monkeypatch):
+    """As after a restart. Name it before `site`."""
+    rig.sandbox = Scripted()
+    monkeypatch.setattr(PoisonGuard, "accepted", lambda self, message: None)
+
+
+async def test_trial_runs_that_wait_for_their_senders_memory_do_not_close_the_destination(all_is_suspect, site):
+    for number in range(3):
+        site.send("shop", [f"{number}.stuck"], LARGE)
+    await asyncio.sleep(3)
+    for _ in range(2 * AWAITING_TRIAL_MAX):
+        site.send("shop", ["0.quick"], LARGE)
+    await asyncio.sleep(3)
+    site.send("anna", ["0.quick"], 100)
+    await site.sinks["quick"].wait_received(1, PATIENCE_S)
+    await assert_all_arrives_once(site)
+
+
+async def test_large_suspect_mail_for_a_maildir_does_not_wait_for_room_that_is_kept_for_it(
+    all_is_suspect, rig, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(memory, "SMALL_BYTES", SMALL)
+    monkeypatch.setattr(memory, "MEDIUM_BYTES", MEDIUM)
+    monkeypatch.setattr(couriers, "BATCH_BYTES_MAX", MEDIUM)
+
+    async def slow_trial(step, argument, blocks):
+        await asyncio.sleep(0.1)
+        return []
+
+    rig.sandbox.run, rig.queue = slow_trial, NotifyingQueue()
+    async with rig.deliver(("*", f"maildir:{tmp_path}/mail")):
+        for _ in range(20):
+            rig.queue.put("sender@bounces.net", ["u@example.org"], text_of(LARGE), auth="shop")
+        await rig.queue.wait(lambda: not rig.queue.infos, memory.KEPT_S / 2)
+    assert len(list(tmp_path.glob("mail/**/new/*"))) == 20
 
 
 async def test_mail_that_has_waited_for_memory_goes_on_at_full_speed(site):
