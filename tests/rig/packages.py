@@ -22,7 +22,7 @@ MAIL: Final = {
     "postconf": "postfix",
     "opendkim": "opendkim",
     "opendkim-testmsg": "opendkim-tools",
-    "dovecot": "dovecot-lmtpd",
+    "/usr/lib/dovecot/lmtp": "dovecot-lmtpd",
     "rspamd": "rspamd",
     "clamd": "clamav-daemon",
     "clamav-milter": "clamav-milter",
@@ -40,7 +40,7 @@ MAIL_LIBRARIES: Final = ("node-nodemailer", "php-symfony-mailer")
 DOMAIN: Final = {
     **{name: name for name in ("pebble", "unbound", "postfix", "opendkim", "opendmarc")},
     "knotd": "knot",
-    "dovecot": "dovecot-lmtpd",
+    "/usr/lib/dovecot/lmtp": "dovecot-lmtpd",
     "ip": "iproute2",
 }
 CONTAINERS: Final = {
