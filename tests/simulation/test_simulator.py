@@ -116,6 +116,7 @@ def test_every_kind_of_fault_is_drawn_within_200_seeds() -> None:
     assert drawn == set(FAULTS)
 
 
+@pytest.mark.nodes
 def test_a_run_without_faults_acknowledges_every_write() -> None:
     """Without faults no write is refused or unknown, and a leader stays until it is asked to transfer.
 

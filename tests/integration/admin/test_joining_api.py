@@ -44,6 +44,7 @@ def config(directory: Path, member: Config | None = None, **smtp) -> Config:
     )
 
 
+@pytest.mark.nodes
 async def test_defaults_and_an_empty_history_decide_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follower, "CURRENT_S", 0.01)
     monkeypatch.setattr(search, "READ_INDEX_S", 0.01)

@@ -97,6 +97,7 @@ async def test_a_flush_retries_deferred_mail_and_dead_destinations_at_once(rig: 
 
 @pytest.mark.parametrize("loaded_max", [20, 100])
 @pytest.mark.virtual_time
+@pytest.mark.nodes
 async def test_a_queue_larger_than_memory_is_delivered_completely(rig: DeliveryRig, loaded_max: int) -> None:
     for i in range(1000):
         rig.queue.accept([f"u{i}@example.org"], silent=i % 2 == 0)
@@ -141,6 +142,7 @@ async def test_a_backlog_for_one_destination_leaves_room_for_another(rig: Delive
         await quick.wait_received(500)
 
 
+@pytest.mark.nodes
 async def test_big_messages_share_a_bounded_memory(rig: DeliveryRig) -> None:
     body = [b"Subject: x\r\n\r\n", *[b"y" * 998 + b"\r\n"] * 24_000]
     most = 0

@@ -143,6 +143,7 @@ async def test_all_mail_leaves_by_a_peer_until_the_way_is_back(
 
 
 @pytest.mark.parametrize("cause", ["source address", "resolver", "silence"])
+@pytest.mark.nodes
 async def test_mail_for_many_domains_leaves_by_a_peer(
     three: Three, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

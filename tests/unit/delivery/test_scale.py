@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
+import pytest
+
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.backlog import ByNumber
 from smtpraft.delivery.destination import DestinationQueue
@@ -73,5 +75,6 @@ def test_a_message_costs_no_more_for_many_destinations_in_a_full_memory(count: i
     assert cost(count, 3 * count, count) < 2 * cost(15, 3 * count, count)
 
 
+@pytest.mark.nodes
 def test_a_message_costs_no_more_in_a_queue_ten_times_as_long() -> None:
     assert cost(50, 8000, 500) < 2 * cost(50, 800, 500)
