@@ -23,6 +23,7 @@ from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from tests.integration.delivery.failing_sandbox import Scripted
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.integration.delivery.office import NotifyingQueue
+from tests.rig.ports import reserved_port
 from tests.rig.servers.smtp_server import HANG, OK, Sink
 
 pytestmark = pytest.mark.virtual_time
@@ -70,7 +71,7 @@ async def site(rig, monkeypatch):
     monkeypatch.setattr(pipeline, "COPIES_BYTES_MAX", 10 * SMALL)
     rig.queue = NotifyingQueue()
     async with contextlib.AsyncExitStack() as stack:
-        store = await stack.enter_async_context(Sink(lmtp=True, delay_s={"dot": 0.2}))
+        store = await stack.enter_async_context(Sink(lmtp=True, port=reserved_port(), delay_s={"dot": 0.2}))
         sinks = {"store": store}
         for place, (kind, manner) in enumerate(SERVERS.items()):
             sinks[kind] = await stack.enter_async_context(Sink(host=f"127.0.0.{2 + place}", port=store.port, **manner))
