@@ -146,5 +146,6 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     (RunSpec(388453056, seconds=20), "a node waited for ever while two members in turn promised it a snapshot"),
     (RunSpec(11796958, seconds=20), "a bug of the simulator: it expected a stall though most nodes were just starved"),
     (RunSpec(336298136, seconds=20), "a bug of the simulator: it did not probe a voter that a late `replace` demoted"),
+    (RunSpec(536174020, seconds=20), "a bug of the simulator: it counted elections that its own faults had begun"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

@@ -77,6 +77,8 @@ class Cluster:
         self.smtp_statistics: list[SmtpStatistics] = []
         """The statistics of every process that has run an SMTP server."""
         self.elections = 0
+        self.election_terms: list[int] = []
+        """The term of each election that was won."""
         names = [NodeId(f"n{number}") for number in range(1, plan.nodes + 1)]
         conf_state = ConfState(voters=tuple(names))
         for number, name in enumerate(names):
@@ -165,9 +167,10 @@ class Cluster:
         self.faults_seen[kind] += 1
         self.note(node, "fault", f"{kind} {text}".rstrip())
 
-    def led(self, node: NodeId) -> None:
-        """Record that a node has become leader."""
+    def led(self, node: NodeId, term: int) -> None:
+        """Record that a node has become leader in `term`."""
         self.elections += 1
+        self.election_terms.append(term)
 
     def applying(self, process: facts.Process, entries: Sequence[Committed]) -> None:
         """Pass the entries that a node is about to apply to the checkers."""

@@ -298,7 +298,7 @@ class Process(Driver):
             self.world.clocks.started(core.applied_index, int(self.host.wall_s() * 1000))
         super()._role_changed()
         if core.role is Role.LEADER and role is not Role.LEADER:
-            self.world.led(self.id)
+            self.world.led(self.id, self.core.term)
 
     def _watch(self) -> None:
         """Report changes of the connections, and run the periodic checks. Runs once a tick, also on a sleeping node."""

@@ -252,8 +252,8 @@ class World(Cluster):
             )
         return "; ".join([*texts, self.workload.open_text()])
 
-    def led(self, node: NodeId) -> None:
-        super().led(node)
+    def led(self, node: NodeId, term: int) -> None:
+        super().led(node, term)
         self.faults.led(self.hosts[node])
 
 

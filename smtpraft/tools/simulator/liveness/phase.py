@@ -58,6 +58,8 @@ class Liveness:
         self._probe_at = 0
         self._members = world.members()
         self._elections: deque[int] = deque(maxlen=S // STEP_US)
+        self._forced_term = 0
+        """The last term in which a campaign that a planned fault has begun can still be won."""
 
     def run(self) -> None:
         """Run the phase, and then cure all machines."""
@@ -127,6 +129,8 @@ class Liveness:
         self._pass_through(self._random.choice(ORDERS), self._some(self._victims(0.8)), 0, (PLANNED_US // 2,))
         self._workload.stop_on(self._faults.heal_a_majority(of_all=True))
         world.calm = True
+        processes = [host.process for host in world.hosts.values() if host.process is not None]
+        self._forced_term = 1 + max((process.core.term for process in processes), default=0)
 
     def _some(self, hosts: list[Host]) -> list[Host]:
         return hosts[: self._random.choice((1, 1, 2, len(hosts)))]
@@ -178,7 +182,8 @@ class Liveness:
                 self._rounds.append([probes[host] for host in self._watched])
             before = self._world.elections
             self._world.wait(STEP_US)
-            self._elections.append((self._world.elections - before) * self._world.calm)
+            won = sum(term > self._forced_term for term in self._world.election_terms[before:])
+            self._elections.append(won * self._world.calm)
             if sum(self._elections) > ELECTIONS_MAX:
                 raise Violation("V3", f"{sum(self._elections)} elections in a second: {self._states()}")
 
