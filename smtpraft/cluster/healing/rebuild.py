@@ -104,7 +104,8 @@ class Rebuild:
         self._is_installing = False
         self._voters = ConfState()  # according to the state that was set aside
         self._patience_s = SILENT_S
-        self._progress, self._progress_at = (NO_NODE, 0, 0), 0.0
+        self._progress = (0, 0)
+        self._promised_at: dict[NodeId, float] = {}  # when each member first became the source, since the last progress
         self._silent_at: dict[NodeId, float] = {}  # when each member was last passed over as a source
         self.record = RebuildRecord()
         with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
@@ -284,11 +285,15 @@ class Rebuild:
         await host.snapshots.run(lambda: self.store(record))
 
     def _pass_over_silent_source(self, host: Host) -> None:
-        """Give up on a member that has promised a snapshot and sends none, or whose snapshot the log does not reach."""
-        progress = self._source, host.snapshots.receiver.received_bytes, host.durable_index if self._received else 0
+        """Give up on a member that has promised a snapshot and sends none, or whose snapshot the log does not reach.
+
+        A change of the source is no progress: members with bad links lead in turn, and each promises anew.
+        """
+        progress = host.snapshots.receiver.received_bytes, host.durable_index if self._received else 0
         if progress != self._progress:
-            self._progress, self._progress_at = progress, host.now()
-        elif self._source and host.now() - self._progress_at > self._patience_s:
+            self._progress, self._promised_at = progress, {}
+        if self._source and host.now() - self._promised_at.setdefault(self._source, host.now()) > self._patience_s:
+            del self._promised_at[self._source]
             self._silent_at[self._source] = host.now()
             self._source, self._received = NO_NODE, None
 
