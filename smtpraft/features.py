@@ -81,3 +81,11 @@ class Feature:
     ENDS: Final = 7
     """The history says why a failure was not reported (`spool/ends.py`). Own mail that could loop is always kept, and
     routine mail pushes out no other kept mail."""
+    NAMED_TOKENS: Final = 7
+    """The cluster stores named tokens of the admin API: see `control/named_tokens.py`."""
+    CHANGES: Final = 7
+    """The cluster stores the record of changes: see `admin/events/changes.py`."""
+    AUTHORS: Final = 7
+    """ACCEPT may carry, for the history, the address in `From:`, the key against repeats and the subject."""
+    ANY_TEXT: Final = 7
+    """A key against repeats may ask for a fingerprint without the text: see `smtp/checks/idempotency.py`."""
