@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Final
 
 from aiohttp import web
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import asdict
 
 from smtpraft.admin.access import is_local
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.requests import ReadQuery, decimal
 from smtpraft.admin.routes import AccessRole, Handlers, get, post
 from smtpraft.admin.views import Time, doc
+from smtpraft.control.diff import unified_diff
 from smtpraft.control.document import (
     Document,
     DocumentChange,
@@ -48,6 +51,20 @@ class RevisionTextView(RevisionView):
     """A revision with its text."""
 
     text: str
+
+
+class ComparedRevisionView(RevisionTextView):
+    """A revision with its text, and with what it has changed."""
+
+    diff: Annotated[str | None, doc("From the revision before, as by `diff -u`. null: that text is not kept.")]
+
+
+class DocumentEditView(DocumentChange, frozen=True):
+    """The result of a change of the text."""
+
+    diff: Annotated[str, doc("After a dry run: from the active text to the new one, as by `diff -u`.")] | UnsetType = (
+        UNSET
+    )
 
 
 class RevisionsView(Struct):
@@ -158,23 +175,24 @@ class DocumentHandlers(Handlers):
         parameters={"revision": "A number from the history."},
         errors=(404,),
     )
-    async def get_config_revision(self, request: web.Request, query: ReadQuery) -> RevisionTextView:
-        """Show one revision of the document."""
+    async def get_config_revision(self, request: web.Request, query: ReadQuery) -> ComparedRevisionView:
+        """Show one revision of the document, and what it has changed."""
         number = decimal(request.match_info["revision"], 18)
         found = None if number is None else await self.document.read(number, linearizable=query.is_linearizable)
         if found is None:
             raise ApiError(404, f"no such text; `smtpraft config history` lists the last {REVISIONS_KEPT} revisions")
-        return RevisionTextView(*self._facts(found[0]), found[1])
+        revision, text = found
+        return ComparedRevisionView(*self._facts(revision), text, await self._diff(revision.number - 1, text))
 
     @post("/v1/config", errors=(409, 422), timeout_s=CHANGE_S, body_bytes_max=BODY_BYTES_MAX)
-    async def change_config(self, request: web.Request, body: DocumentRequest) -> DocumentChange:
+    async def change_config(self, request: web.Request, body: DocumentRequest) -> DocumentEditView:
         """Replace the document, and wait until the reachable members use it.
 
         Each of them checks the text first. If one refuses, the answer is 422, with one line for each reason. 409 with
         the code `conflict`: another change came first. 403: only the Unix socket takes this change.
         """
         with document_errors():
-            return await self.document.change(
+            change = await self.document.change(
                 body.text,
                 expected=body.expected,
                 author=body.author,
@@ -183,6 +201,8 @@ class DocumentHandlers(Handlers):
                 is_local=is_local(request),
                 dry_run=body.dry_run,
             )
+        diff = await self._diff(change.revision, body.text) if body.dry_run else None
+        return DocumentEditView(**asdict(change), diff=UNSET if diff is None else diff)
 
     @post("/v1/config/undo", errors=(409, 422), timeout_s=CHANGE_S)
     async def undo_config(self, request: web.Request, body: UndoRequest) -> DocumentChange:
@@ -214,6 +234,11 @@ class DocumentHandlers(Handlers):
         """Let each node run from its own files again."""
         with document_errors():
             return await self.document.detach(author=body.author, force=body.force)
+
+    async def _diff(self, number: int, text: str) -> str | None:
+        """Return the diff from revision `number` to `text`, or None if that revision's text is not kept."""
+        found = await self.document.read(number, linearizable=False)
+        return None if found is None else await asyncio.to_thread(unified_diff, found[1], text)
 
     def _facts(self, revision: Revision) -> tuple[bool, int, float, str, str]:
         time = self.to_wall_ms(revision.at_ms) / 1000

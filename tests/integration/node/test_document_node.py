@@ -55,6 +55,18 @@ async def test_a_revision_that_no_node_can_read_is_replaced_on_the_socket(tmp_pa
         assert [event.facts for event in node.monitoring.feed.kept if event.kind == "config"][-1] == {"revision": 3}
 
 
+async def test_a_dry_run_and_a_revision_come_with_their_diff(tmp_path: Path) -> None:
+    async with daemon(tmp_path) as (node, session):
+        document = node.mail.document
+        await document.revisions.activate(await document.revisions.add_draft(pack(f"# one\n{TEXT}")), 0, "", "")
+        await document.wait_in_use()
+        edit = {"text": f"# two\n{TEXT}", "expected": 1}
+        diff = (await ask(session, "/v1/config", edit | {"dry_run": True}))[1]["diff"]
+        assert diff.splitlines()[1:3] == ["-# one", "+# two"]
+        assert "diff" not in (await ask(session, "/v1/config", edit))[1]
+        assert [(await ask(session, f"/v1/config/revisions/{at}"))[1]["diff"] for at in (1, 2)] == [None, diff]
+
+
 async def test_a_backup_has_the_postmaster_of_a_revision_that_is_not_applied_yet(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (node, _), node.mail.follower.reloading():
         revisions = node.mail.document.revisions
