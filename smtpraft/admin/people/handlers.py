@@ -127,6 +127,15 @@ class AliasRequest(Struct):
     targets: _Targets
 
 
+class PutAliasRequest(AliasRequest):
+    """An alias and all its targets."""
+
+    expected: (
+        Annotated[list[str], doc("Change nothing unless these are its targets now, as listed. Empty: a new alias.")]
+        | UnsetType
+    ) = UNSET
+
+
 class DeleteAliasRequest(Struct):
     """An alias and the targets to remove from it. Without `targets`, the whole alias is deleted."""
 
@@ -517,9 +526,15 @@ class PeopleHandlers(Handlers):
         return DomainList(await asyncio.to_thread(lambda: list(filter(self._aliases.serves, body.domains))))
 
     @post("/v1/aliases/put", errors=(404, 409))
-    async def put_alias(self, body: AliasRequest) -> ChangedAliasView:
-        """Create an alias, or replace its targets."""
-        return await self._change_alias(body.name, lambda _: body.targets)
+    async def put_alias(self, body: PutAliasRequest) -> ChangedAliasView:
+        """Create an alias, or replace its targets. 409 with the code `conflict`: its targets are not `expected`."""
+
+        def replaced(targets: Sequence[str]) -> list[str]:
+            if body.expected is not UNSET and body.expected != list(targets):
+                raise ApiError(409, f"somebody else has changed {body.name}: look at it, and try again", "conflict")
+            return body.targets
+
+        return await self._change_alias(body.name, replaced)
 
     @post("/v1/aliases/add", errors=(404, 409))
     async def add_to_alias(self, body: AliasRequest) -> ChangedAliasView:

@@ -62,6 +62,21 @@ async def test_an_invalid_change_gets_its_reason_and_the_right_status(tmp_path: 
         assert [user["name"] for user in facts["users"]] == [ANN]
 
 
+async def test_an_alias_is_replaced_only_if_it_has_the_expected_targets(tmp_path: Path) -> None:
+    async with daemon(tmp_path) as (_, session):
+        sales, both = {"name": "sales@example.org"}, ["Ann@example.com", "bert@example.com"]
+        for targets, expected, status in (
+            (both[:1], both, 409),
+            (both[:1], [], 200),
+            (both, both[:1], 200),
+            (["ann@example.com"], both[:1], 409),
+            (["ann@example.com"], [], 409),
+        ):
+            answer = await ask(session, "/v1/aliases/put", sales | {"targets": targets, "expected": expected})
+            assert (answer[0], answer[1].get("code")) == (status, "conflict" if status == 409 else None)
+        assert (await ask(session, "/v1/aliases"))[1]["aliases"] == [sales | {"targets": both}]
+
+
 async def test_only_operators_see_users_and_nobody_sees_a_secret(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
