@@ -143,7 +143,7 @@ def routes_rewritten(page: str) -> str:
         for method, operation in operations.items():
             fields = ", ".join(f"`{name}`" for name in _fields(operation, api["components"]["schemas"]))
             meaning = " ".join(f"{operation['summary']} {operation.get('description', '')}".split())
-            role = operation.get("x-role", "none")
+            role = ", ".join([operation.get("x-role", "none"), *operation.get("x-also-roles", ())])
             tables[operation["tags"][0]] += f"| `{method.upper()} {path}` | {role} | {fields} | {meaning} |\n"
     return page.partition(MARK)[0] + MARK + "".join(tables.values())
 

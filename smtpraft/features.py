@@ -84,7 +84,7 @@ class Feature:
     NAMED_TOKENS: Final = 7
     """The cluster stores named tokens of the admin API: see `control/named_tokens.py`."""
     CHANGES: Final = 7
-    """The cluster stores the record of changes: see `admin/events/changes.py`."""
+    """The cluster stores the record of changes: see `admin/events/record.py`."""
     AUTHORS: Final = 7
     """ACCEPT may carry, for the history, the address in `From:`, the key against repeats and the subject."""
     ANY_TEXT: Final = 7

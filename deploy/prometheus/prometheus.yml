@@ -1,5 +1,6 @@
-# An example: three nodes, each on its admin address. With admin.token_file, add to the job:
-#   authorization: {credentials_file: /etc/prometheus/smtpraft.token}   (the read token is enough)
+# An example: three nodes, each on its admin address. Save the output of
+# `smtpraft token add prometheus --role read` in the file below, and add to the job:
+#   authorization: {credentials_file: /etc/prometheus/smtpraft.token}
 global: {scrape_interval: 15s, evaluation_interval: 15s}
 rule_files: [smtpraft.rules.yml]
 scrape_configs:

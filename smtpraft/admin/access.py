@@ -7,9 +7,11 @@
 
 Each route declares the role that it requires. A client gets its role from a bearer token, from a client certificate
 (`admin.tls_client_ca_file`), or by connecting to the Unix socket, which only the node's user can open. A wrong token is
-refused on that socket too.
+refused on that socket too. A client with a named token has that token's role (`caller.py`), even on the socket; only a
+certificate adds to it.
 
 A token that `smtpraft secret new-token` has made counts as a credential, also on a node without `admin.token_file`.
+Named tokens do not count: the first would close an open API, and revoking the last would open it.
 
 On a loopback address without credentials, every local user may operate. Two rules keep web pages in an operator's
 browser out: the Host header must then be an IP address or `localhost` (against DNS rebinding), and a request that
@@ -29,8 +31,10 @@ from typing import Any, Final
 from aiohttp import web
 
 from smtpraft.admin.answers import ApiError
+from smtpraft.admin.caller import STEPS, Caller
 from smtpraft.admin.routes import AccessRole
 from smtpraft.config import AdminSettings, ConfigError
+from smtpraft.control.named_tokens import NamedTokens, looks_named
 from smtpraft.runtime.addresses import parse_address
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.runtime.keyfiles.pem import read_key_pair, trust
@@ -72,12 +76,15 @@ class Access:
         read_token: bytes,
         stored_hash: Callable[[], bytes | None] = lambda: None,
         lacks_state: Callable[[], bool] = lambda: False,
+        named: NamedTokens | None = None,
     ) -> None:
         """`stored_hash` returns the SHA-256 of a token that the cluster uses in place of `token`, if there is one.
 
-        While the node `lacks_state`, it cannot know whether `token` was replaced, and accepts neither.
+        While the node `lacks_state`, it cannot know whether a token was replaced or revoked, and accepts only
+        `read_token`.
         """
         self._lacks_state = lacks_state
+        self._named = named
         self._stored_hash = stored_hash
         self._token = token
         self._read_token = read_token
@@ -98,47 +105,56 @@ class Access:
         if bool(token) == bool(self._token):
             self._token = token
 
-    def check(self, request: web.Request, need: AccessRole) -> None:
-        """Check that the request has the role `need`.
+    def check(self, request: web.Request, need: AccessRole, route: tuple[str, str] | None = None) -> Caller:
+        """Return who has sent the request, if that client may use a route that declares the role `need`.
 
         Raises:
             ApiError: 401, 403, 415 or 503.
         """
         if need is AccessRole.NOBODY:
-            return
-        if is_local(request):
-            if self._has_tokens and "Authorization" in request.headers and not self._lacks_state():
-                # No token is needed here, but a client that sends one should learn whether it is valid.
-                self._check_role(request, AccessRole.READ)
-        elif self.open_to_this_machine:
-            _check_host(request)
-        else:
-            self._check_role(request, min(need, AccessRole.OPERATE))
-        if need is AccessRole.MACHINE and not is_local(request):
+            return Caller()
+        caller = self._caller(request)
+        if not caller.may(min(need, AccessRole.OPERATE), route):
+            raise self._refusal(request, caller)
+        if not caller.may(need, route):
             raise ApiError(403, f"this request {NEEDS_SOCKET}")
         if request.method not in ("GET", "HEAD") and request.content_type != "application/json":
             raise ApiError(415, "send application/json")
+        return caller
 
-    def _check_role(self, request: web.Request, need: AccessRole) -> None:
-        role = max(self._by_certificate(request), self._by_token(request))
-        if role < need and "Authorization" in request.headers and self._lacks_state():
+    def _caller(self, request: web.Request) -> Caller:
+        given = _bearer_token(request)
+        shared = self._by_shared_token(given)  # first, because a shared token may look like a named one
+        if not shared and looks_named(given):
+            token = None if self._named is None or self._lacks_state() else self._named.verified(given)
+            step = STEPS.get(token.role if token else "", AccessRole.NOBODY)
+            return Caller(max(step, self._by_certificate(request)), token)
+        if is_local(request):
+            # No token is needed here, but a client that sends one should learn whether it is valid.
+            is_wrong = "Authorization" in request.headers and not shared and self._has_tokens
+            return Caller(AccessRole.NOBODY if is_wrong and not self._lacks_state() else AccessRole.MACHINE)
+        if self.open_to_this_machine:
+            _check_host(request)
+            return Caller(AccessRole.OPERATE)
+        return Caller(max(shared, self._by_certificate(request)))
+
+    def _refusal(self, request: web.Request, caller: Caller) -> ApiError:
+        if "Authorization" in request.headers and self._lacks_state():
             text = "this node cannot check a token until it has caught up: use another node, or its socket"
-            raise ApiError(503, text, "not-replicated")
-        if role is AccessRole.NOBODY:
-            where = "admin.token_file, admin.tls_client_ca_file"
-            where = "the token that `smtpraft secret new-token` made last" if self._stored_hash() else f"see {where}"
-            raise ApiError(
-                401,
-                f"a bearer token or a client certificate is needed: {where}",
-                headers={"WWW-Authenticate": 'Bearer realm="smtpraft"'},  # RFC 9110 §15.5.2, RFC 6750 §3
-            )
-        if role < need:
-            raise ApiError(403, "this needs the role operate; yours is read")
+            return ApiError(503, text, "not-replicated")
+        if caller.role == "read":
+            return ApiError(403, "this needs the role operate; yours is read")
+        if caller.role:
+            return ApiError(403, f"the role {caller.role} may not do this")
+        where = "admin.token_file, admin.tls_client_ca_file"
+        where = "the token that `smtpraft secret new-token` made last" if self._stored_hash() else f"see {where}"
+        text = f"a bearer token or a client certificate is needed: {where}"
+        if looks_named(_bearer_token(request)):
+            text = "this token is revoked or wrong: `smtpraft token add` makes a new one"
+        return ApiError(401, text, headers={"WWW-Authenticate": 'Bearer realm="smtpraft"'})  # RFC 6750 §3
 
-    def _by_token(self, request: web.Request) -> AccessRole:
-        scheme, _, text = request.headers.get("Authorization", "").partition(" ")
-        given = text.strip().encode("utf-8", "surrogateescape")
-        if scheme.lower() != "bearer" or not given:
+    def _by_shared_token(self, given: bytes) -> AccessRole:
+        if not given:
             return AccessRole.NOBODY
         wanted = self._stored_hash() or (hashlib.sha256(self._token).digest() if self._token else b"")
         if hmac.compare_digest(hashlib.sha256(given).digest(), wanted) and not self._lacks_state():
@@ -166,6 +182,11 @@ def is_local(request: web.Request) -> bool:
     transport = request.transport
     own = transport.get_extra_info("socket") if transport is not None else None
     return own is not None and own.family == socket.AF_UNIX
+
+
+def _bearer_token(request: web.Request) -> bytes:
+    scheme, _, text = request.headers.get("Authorization", "").partition(" ")
+    return text.strip().encode("utf-8", "surrogateescape") if scheme.lower() == "bearer" else b""
 
 
 def _check_host(request: web.Request) -> None:

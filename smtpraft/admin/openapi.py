@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from smtpraft.admin.answers import ErrorView
+from smtpraft.admin.caller import ROUTES
 from smtpraft.admin.requests import EmptyRequest
 from smtpraft.admin.routes import JSON, AccessRole, Endpoint, Handlers
 from smtpraft.admin.views import JsonObject
@@ -25,7 +26,7 @@ TAGS: Final = {
     "cluster": "Membership and leadership.",
     "kv": "The replicated key-value map.",
     "people": "Users, aliases, bans and lists.",
-    "service": "What the nodes share: the document, secrets, DKIM keys, invitations and backups.",
+    "service": "What the nodes share: the document, secrets, DKIM keys, tokens, invitations and backups.",
     "page": "The status page and this description.",
 }
 _ERRORS: Final = {
@@ -48,7 +49,8 @@ _INFO: Final = {
     "description": (
         "Send a request to any node: it is forwarded to the leader if necessary. GET changes nothing. `x-role` is the "
         "role that an operation requires: `read`, `operate` or `machine`. Each includes those before it, and only "
-        "the node's Unix socket grants `machine`. A POST is refused with "
+        "the node's Unix socket grants `machine`. `x-also-roles` says if `helpdesk` or `outcomes` may use it, perhaps "
+        "in part. A POST is refused with "
         "400, and changes nothing, if a field is unknown or given twice, if its fields contradict each other, or if "
         "its URL has a parameter that the operation does not list."
     ),
@@ -58,7 +60,10 @@ _SECURITY: Final = {
     "token": {
         "type": "http",
         "scheme": "bearer",
-        "description": "The token in admin.token_file (role operate) or admin.read_token_file (role read).",
+        "description": (
+            "A token from `smtpraft token add`, or that in admin.token_file (role operate) or admin.read_token_file "
+            "(role read)."
+        ),
     },
     "certificate": {
         "type": "mutualTLS",
@@ -154,6 +159,8 @@ def _operation(endpoint: Endpoint, tag: str, schemas: _Schemas) -> JsonObject:
         operation["security"] = []
     else:
         operation["x-role"] = endpoint.role.name.lower()
+    if others := [role for role, routes in ROUTES.items() if (endpoint.method, endpoint.path) in routes]:
+        operation["x-also-roles"] = others
     if parameters := _parameters(endpoint, schemas):
         operation["parameters"] = parameters
     if endpoint.method == "POST":

@@ -21,6 +21,7 @@ from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from smtpraft._version import __version__
+from smtpraft.admin.caller import caller_of
 from smtpraft.admin.certificates import member_certificates
 from smtpraft.admin.events.charts import ChartQuery, Charts, ChartView
 from smtpraft.admin.events.rates import SLOT_S, SLOTS, ClusterHistory, History, PackedSlot, Slot, quantile_ms
@@ -77,7 +78,6 @@ class OverviewReadings(Protocol):
     def differences(self) -> Sequence[DifferenceView]: ...
     def connections(self) -> int: ...
     def service(self) -> ServiceFacts: ...
-    def may_operate(self, request: web.Request) -> bool: ...
 
 
 class NodeFacts(Struct, kw_only=True):
@@ -353,7 +353,7 @@ class Overview(Handlers):
                 self._last = await self._make()
                 self._last_at = time.monotonic()
             for_reader, for_operator = self._last
-            return for_operator if self._own.may_operate(request) else for_reader
+            return for_operator if caller_of(request).may(AccessRole.OPERATE) else for_reader
 
     async def keep(self) -> None:
         """Collect the members' recent history, so that it is known if a member is lost."""

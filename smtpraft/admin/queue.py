@@ -15,6 +15,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict, replace
 
 from smtpraft.admin.answers import ApiError, stream, to_json
+from smtpraft.admin.caller import HELPDESK, caller_of
 from smtpraft.admin.requests import (
     IGNORE_INVALID,
     PAGE_ITEMS,
@@ -41,6 +42,7 @@ from smtpraft.spool.types import NUMBER_END, MessageId, MessageNotFound, id_of_n
 log = logging.getLogger(__name__)
 
 IDS_MAX: Final = 10_000
+HELPDESK_IDS_MAX: Final = 100
 PIECE_S: Final = 2.0
 _ALL: Final = MailQuery()
 QUEUE_ID: Final = {"id": "A queue id."}
@@ -248,13 +250,14 @@ class QueueHandlers(Handlers):
         return await self._change("hold", commands.HOLD, body)
 
     @post("/v1/queue/release", errors=(409,), timeout_s=None)
-    async def release_messages(self, body: _Selection) -> QueueChangeView:
+    async def release_messages(self, request: web.Request, body: _Selection) -> QueueChangeView:
         """Release held messages.
 
         A kept message goes to the recipients that failed. A `filter` skips quarantined and poison messages unless its
         `state` names them, and those of a disabled login unless it has `user`. `ids` and `all` release any.
+        `helpdesk` may name up to 100 `ids`, of quarantined or kept mail that no disabled login has sent.
         """
-        return await self._change("release", commands.RELEASE, body)
+        return await self._change("release", commands.RELEASE, body, is_helpdesk=caller_of(request).role == HELPDESK)
 
     @post("/v1/queue/delete", errors=(409,), timeout_s=None)
     async def delete_messages(self, body: _Selection) -> QueueChangeView:
@@ -266,9 +269,12 @@ class QueueHandlers(Handlers):
         return await self._change("delete", commands.DELETE, body)
 
     @post("/v1/queue/flush", errors=(409,), timeout_s=None)
-    async def flush_messages(self, body: _Selection) -> QueueChangeView:
-        """Retry deferred messages now."""
-        return await self._change("flush", commands.FLUSH, body)
+    async def flush_messages(self, request: web.Request, body: _Selection) -> QueueChangeView:
+        """Retry deferred messages now.
+
+        `helpdesk` may name up to 100 `ids`.
+        """
+        return await self._change("flush", commands.FLUSH, body, is_helpdesk=caller_of(request).role == HELPDESK)
 
     async def _for_queue(self, typed: MailQuery) -> MailQuery:
         """Return a filter that a person has typed, as the queue must apply it."""
@@ -277,8 +283,12 @@ class QueueHandlers(Handlers):
         is_foreign = typed.recipient != "" and not self._serves(typed.recipient.rpartition("@")[2])
         return replace(self._client.in_cluster_time(typed), by_alias=not is_foreign)
 
-    async def _change(self, action: str, op: int, body: QueueChangeRequest) -> QueueChangeView:
+    async def _change(
+        self, action: str, op: int, body: QueueChangeRequest, *, is_helpdesk: bool = False
+    ) -> QueueChangeView:
         _check_consistent(body)
+        if is_helpdesk and (body.ids is UNSET or len(body.ids) > HELPDESK_IDS_MAX):
+            raise ApiError(403, f"the role helpdesk must name messages by queue id, up to {HELPDESK_IDS_MAX} at once")
         if body.filter is not UNSET:
             wanted = await self._for_queue(_filter_of(body.filter))
             return await self._change_matching(action, op, body, wanted)
@@ -290,11 +300,22 @@ class QueueHandlers(Handlers):
             raise ApiError(400, _SAY_WHAT)
         async with asyncio.timeout(ANSWER_S):
             ids, unknown = await self._split_known(body.ids)
+            if is_helpdesk and op == commands.RELEASE:
+                await self._check_helpdesk_may_release(ids)
             if body.dry_run:
                 return QueueChangeView(action, 0, unknown, matched=len(ids))
             changed = await self._client.change(op, ids) if ids else 0
         log.info("queue %s ids=%d changed=%d", action, len(ids), changed)
         return QueueChangeView(action, changed, unknown)
+
+    async def _check_helpdesk_may_release(self, ids: list[MessageId]) -> None:
+        """Raise ApiError if one of the messages is poison, a thief's, or held by an operator."""
+        reasons = await self._client.hold_reasons([number_of(message) for message in ids])
+        for number, (reason, is_user_disabled) in reasons.items():
+            why = "disabled" if reason and is_user_disabled else reason
+            if why not in (None, "quarantined", "kept", "notifying"):
+                text = f"nothing was released: {id_of_number(number)} is held as `{why}`"
+                raise ApiError(403, f"{text}, and the role helpdesk may release only quarantined and kept mail")
 
     async def _change_all(self, action: str, op: int, body: QueueChangeRequest) -> QueueChangeView:
         after, through = _position("after", body.after), _position("through", body.through)

@@ -15,6 +15,7 @@ A route is a method of a `Handlers` class, decorated with `get` or `post`:
 
 A POST reaches its handler only if `body` and `query` declare every word of it; without them it may have none. The
 handler refuses fields that contradict each other, before it acts. It reports an error by raising `ApiError`.
+A new POST needs its text for the record of changes in `events/changes.py`.
 Annotations are resolved at first use, to keep start-up fast.
 """
 
@@ -30,7 +31,6 @@ from typing import Any, ClassVar, Final, TypedDict, TypeVar, Unpack
 from aiohttp import web
 from msgspec import Struct
 
-from smtpraft.admin.answers import json_response
 from smtpraft.admin.requests import EmptyRequest, parse_body, parse_query
 
 ANSWER_S: Final = 4.0  # below the five seconds that the command line waits
@@ -38,9 +38,6 @@ ALL_NODES_S: Final = 14.0  # for requests that involve all nodes: below the fift
 
 JSON: Final = "application/json"
 TEXT: Final = {"text/plain": str}
-
-ChangeObserver = Callable[[web.Request, object, object], None]
-"""Called with the request, its parsed body and the handler's result, after a POST has succeeded."""
 
 WaitSettings = Callable[[bool], Awaitable[None]]
 """Returns once the node runs the cluster's settings, or raises NotReplicated. With True, they may be stale."""
@@ -149,20 +146,19 @@ class Route:
 
     endpoint: Endpoint
     handlers: Handlers
-    on_change: ChangeObserver | None = None
 
-    async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Parse the request, call the handler and encode its result."""
-        types = self.endpoint.types
+    async def parse(self, request: web.Request) -> tuple[Struct, Struct | None]:
+        """Return the request's query and, of a POST, its body. Raises ApiError."""
+        types, limit = self.endpoint.types, self.endpoint.body_bytes_max
         is_change = self.endpoint.method != "GET"
-        parts: dict[str, object] = {"request": request}
-        parts["query"] = parse_query(request, types.get("query", EmptyRequest), is_change=is_change)
-        if is_change:
-            limit = self.endpoint.body_bytes_max
-            source = request if limit is None else request.clone(client_max_size=limit)
-            parts["body"] = await parse_body(source, types.get("body", EmptyRequest))
-        arguments = {name: part for name, part in parts.items() if name in types}
-        result = await self.endpoint.function(self.handlers, **arguments)
-        if is_change and self.on_change is not None:
-            self.on_change(request, parts["body"], result)
-        return json_response(result, headers=self.endpoint.headers) if isinstance(result, Struct) else result
+        query = parse_query(request, types.get("query", EmptyRequest), is_change=is_change)
+        if not is_change:
+            return query, None
+        source = request if limit is None else request.clone(client_max_size=limit)
+        return query, await parse_body(source, types.get("body", EmptyRequest))
+
+    async def call(self, request: web.Request, query: Struct, body: Struct | None) -> Struct | web.StreamResponse:
+        """Call the handler with those of the parts that it declares."""
+        parts = {"request": request, "query": query, "body": body}
+        arguments = {name: part for name, part in parts.items() if name in self.endpoint.types}
+        return await self.endpoint.function(self.handlers, **arguments)

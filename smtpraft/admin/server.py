@@ -14,18 +14,24 @@ import os
 import socket
 import stat
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
+from msgspec import Struct
+from msgspec.structs import replace
 
 from smtpraft.admin.access import Access, is_local, server_context
-from smtpraft.admin.answers import ApiError
+from smtpraft.admin.answers import ApiError, json_response
+from smtpraft.admin.caller import CALLER, Caller, caller_of
 from smtpraft.admin.connection_limiter import ConnectionLimiter, Slots
-from smtpraft.admin.routes import ANSWER_S, AccessRole, ChangeObserver, Endpoint, Route, WaitSettings
+from smtpraft.admin.events.record import ChangeRecord
+from smtpraft.admin.routes import AccessRole, Endpoint, Route, WaitSettings
 from smtpraft.admin.site import DescriptionHandlers
 from smtpraft.admin.token import read_token as read_token_file
 from smtpraft.config import AdminSettings, ConfigError
+from smtpraft.control.named_tokens import NamedTokens
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
 from smtpraft.protocols.tls.layer import shared_buffer
 from smtpraft.protocols.tls.server import ServerLayer
@@ -43,7 +49,7 @@ HEADERS_MAX: Final = 64
 SOCKET_PATH_BYTES_MAX: Final = 107  # unix(7)
 TOKEN_WAIT_S: Final = 1.0  # how long a request with a token waits for an empty node to catch up
 CHANGE_WAIT_S: Final = 5.0  # the same for a change, which may have to wait for a new cluster's first election
-_RELOAD: Final = "/v1/reload"  # it may replace the token that it came with
+_END_OWN_TOKEN: Final = ("/v1/reload", "/v1/tokens/revoke")  # such a request is still answered
 APPLY_WAIT_S: Final = 0.25
 """Mail is applied late, so a read first has it applied. After this long it goes on: the disk may stand still."""
 
@@ -62,11 +68,12 @@ class Admin:
         *,
         token: bytes = b"",
         token_hash: Callable[[], bytes | None] = lambda: None,
+        named_tokens: NamedTokens | None = None,
         lacks_state: Callable[[], bool] = lambda: False,
         is_empty: Callable[[], bool] = lambda: False,
         catch_up: Callable[[float], Awaitable[None]] | None = None,
         data_dir: str = "",
-        on_change: ChangeObserver | None = None,
+        record: ChangeRecord | None = None,
         wait_settings: WaitSettings | None = None,
         wait_applied: Callable[[float], Awaitable[object]] | None = None,
     ) -> None:
@@ -76,13 +83,14 @@ class Admin:
         """
         self._is_empty = is_empty
         self._catch_up = catch_up
-        self._open: dict[int, tuple[web.Request, AccessRole]] = {}
-        """The requests that are being answered, by their `id`, each with the role that it needs."""
+        self._record = record
+        self._open: dict[int, web.Request] = {}
+        """The requests that are being answered, by their `id`."""
         self._wait_applied = wait_applied
         self._wait_settings = wait_settings
         address = parse_address(settings.listen)
         read_token = read_token_file(settings.read_token_file, "read_token_file") if settings.read_token_file else b""
-        self._access = Access(settings, token, read_token, token_hash, lacks_state)
+        self._access = Access(settings, token, read_token, token_hash, lacks_state, named_tokens)
         if self._access.open_to_this_machine and not address.is_loopback:
             raise ConfigError(
                 f"admin.listen = {settings.listen!r} is reachable from other machines; set admin.token_file"
@@ -91,9 +99,8 @@ class Admin:
         self._socket_path = os.path.join(data_dir, settings.socket) if settings.socket else ""
         self.draining = False
         self._address = address
-        self._routes = [Route(route.endpoint, route.handlers, on_change) for route in routes]
-        self._routes += DescriptionHandlers(self._routes).routes()
-        self._endpoints: dict[Handler, Endpoint] = {route.handle: route.endpoint for route in self._routes}
+        self._routes = [*routes, *DescriptionHandlers(routes).routes()]
+        self._endpoints: dict[Handler, Endpoint] = {partial(self._answer, each): each.endpoint for each in self._routes}
         self._non_http = _NonHttpFilter()
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
@@ -112,7 +119,7 @@ class Admin:
         """
         app = web.Application(middlewares=[self._meter, self._guard], client_max_size=REQUEST_BYTES_MAX)
         # For GET, aiohttp adds HEAD.
-        app.add_routes(web.route(route.endpoint.method, route.endpoint.path, route.handle) for route in self._routes)
+        app.add_routes(web.route(each.method, each.path, handler) for handler, each in self._endpoints.items())
         _HTTP_LOG.addFilter(self._non_http)
         self._runner = web.AppRunner(app, handle_signals=False, shutdown_timeout=1.0)
         await self._runner.setup()
@@ -169,13 +176,10 @@ class Admin:
         resources = self._runner.app.router.resources()
         return [(r.method, res.get_info().get("path") or res.get_info()["formatter"]) for res in resources for r in res]
 
-    def may_operate(self, request: web.Request) -> bool:
-        """True if the client of `request` has the role `operate`."""
-        try:
-            self._access.check(request, AccessRole.OPERATE)
-        except ApiError:
-            return False
-        return True
+    @property
+    def is_open(self) -> bool:
+        """True if every user of this machine may operate."""
+        return self._access.open_to_this_machine
 
     def set_token(self, token: bytes) -> None:
         """Replace the operator token. Ignored if that would turn the token on or off."""
@@ -184,10 +188,11 @@ class Admin:
 
     def end_revoked(self) -> None:
         """Abort the open requests whose credentials no longer suffice. Call it when a token may have changed."""
-        for request, role in list(self._open.values()):
-            if request.transport is not None and not is_local(request) and request.path != _RELOAD:
+        for request in list(self._open.values()):
+            is_exempt = request.path in _END_OWN_TOKEN or (is_local(request) and not caller_of(request).name)
+            if request.transport is not None and not is_exempt:
                 try:
-                    self._access.check(request, role)
+                    self._check(request)
                 except ApiError:
                     request.transport.abort()
 
@@ -230,22 +235,13 @@ class Admin:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Enforce the route's role and timeout, and turn exceptions into JSON errors."""
-        if (endpoint := self._endpoints.get(request.match_info.handler)) is not None:
-            role, timeout_s = endpoint.role, endpoint.timeout_s
-        else:  # 404 or 405, which only an authenticated client learns
-            role, timeout_s = AccessRole.READ if request.method in ("GET", "HEAD") else AccessRole.OPERATE, ANSWER_S
+        """Enforce the route's role, and turn exceptions into JSON errors."""
         try:
-            await self._authorize(request, role, endpoint)
-            self._open[id(request)] = request, role
-            if isinstance(request.transport, ConnectionLimiter) and role is not AccessRole.NOBODY:
+            caller = request[CALLER] = await self._authorize(request)
+            self._open[id(request)] = request
+            if isinstance(request.transport, ConnectionLimiter) and caller.role:
                 request.transport.request_authorized()
-            async with asyncio.timeout(timeout_s):
-                if endpoint is not None and endpoint.needs_settings and self._wait_settings is not None:
-                    await self._wait_settings(endpoint.method == "GET")
-                if role is AccessRole.READ and self._wait_applied is not None:
-                    await self._wait_applied(APPLY_WAIT_S)
-                return await handler(request)
+            return await handler(request)
         except ApiError as error:
             return error.response()
         except web.HTTPError as error:
@@ -256,20 +252,58 @@ class Admin:
         finally:
             self._open.pop(id(request), None)
 
-    async def _authorize(self, request: web.Request, role: AccessRole, endpoint: Endpoint | None) -> None:
-        """Raise ApiError unless the request has `role`. A node that cannot tell yet first tries to catch up."""
+    async def _answer(self, route: Route, request: web.Request) -> web.StreamResponse:
+        """Serve an authorized request within its route's time, and keep the record of changes."""
+        endpoint, record, recording = route.endpoint, self._record, None
         try:
-            self._access.check(request, role)
+            async with asyncio.timeout(endpoint.timeout_s):
+                await self._wait_current(endpoint)
+                query, body = await route.parse(request)
+                if record is not None and (recording := await record.begin(request, endpoint, body)):
+                    self._check(request)
+                result = await route.call(request, query, _signed(body, caller_of(request).name))
+        except BaseException as error:
+            if record is not None and recording is not None:
+                await record.end_failed(recording, error)
+            raise
+        if record is not None and recording is not None:
+            await record.end(recording, result)
+        return json_response(result, headers=endpoint.headers) if isinstance(result, Struct) else result
+
+    async def _wait_current(self, endpoint: Endpoint) -> None:
+        if endpoint.needs_settings and self._wait_settings is not None:
+            await self._wait_settings(endpoint.method == "GET")
+        if endpoint.role is AccessRole.READ and self._wait_applied is not None:
+            await self._wait_applied(APPLY_WAIT_S)
+
+    async def _authorize(self, request: web.Request) -> Caller:
+        """Like `_check`. A node that cannot tell yet first tries to catch up."""
+        try:
+            caller = self._check(request)
         except ApiError as error:
             if error.status != 503 or self._catch_up is None:
                 raise
             with contextlib.suppress(SmtpRaftError):
                 await self._catch_up(TOKEN_WAIT_S)
-            self._access.check(request, role)
+            caller = self._check(request)
+        endpoint = self._endpoints.get(request.match_info.handler)
         is_change = endpoint is not None and endpoint.method != "GET" and endpoint.uses_log and not is_local(request)
         if is_change and self._is_empty() and self._catch_up is not None:
             await self._catch_up(CHANGE_WAIT_S)  # or the change could commit under a token that it has yet to learn
-            self._access.check(request, role)
+            caller = self._check(request)
+        return caller
+
+    def _check(self, request: web.Request) -> Caller:
+        """Return who has sent the request, or raise ApiError if that client may not use its route."""
+        if (endpoint := self._endpoints.get(request.match_info.handler)) is not None:
+            return self._access.check(request, endpoint.role, (endpoint.method, endpoint.path))
+        # 404 or 405, which only an authenticated client learns
+        return self._access.check(request, AccessRole.READ if request.method in ("GET", "HEAD") else AccessRole.OPERATE)
+
+
+def _signed(body: Struct | None, token_name: str) -> Struct | None:
+    """Return `body` with the name of the client's token as its `author`, if it has both."""
+    return replace(body, author=token_name) if token_name and body and hasattr(body, "author") else body
 
 
 def _api_error(request: web.Request, error: SmtpRaftError | TimeoutError) -> ApiError:

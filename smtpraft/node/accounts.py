@@ -93,7 +93,7 @@ class Accounts:
             self.book,
             client,
             catch_up=records.catch_up,
-            catch_up_all=self._catch_up_all,
+            catch_up_all=self.catch_up_all,
             wait_settings=wait_settings,
             submission=lambda: submission_of(self._config, client_facing_name(self._config.smtp.hostname)),
             route_warnings=lambda: list(alias_warnings(self.mailboxes.routes, self.book.alias_targets)),
@@ -104,12 +104,12 @@ class Accounts:
             self.book.aliases,
             lists,
             people,
-            catch_up_all=self._catch_up_all,
+            catch_up_all=self.catch_up_all,
             wait_settings=wait_settings,
         )
-        self._handlers = (people, imports, ListHandlers(lists, records, client.to_wall_ms, self._catch_up_all))
+        self._handlers = (people, imports, ListHandlers(lists, records, client.to_wall_ms, self.catch_up_all))
 
-    async def _catch_up_all(self) -> list[str]:
+    async def catch_up_all(self) -> list[str]:
         """Wait until every member has applied all that is committed. Return those that did not confirm it in time."""
         answers = await self._members.ask_all(CATCH_UP, NO_ARGUMENTS)
         return [node for node in answers.members if not answers.by_node.get(node)]

@@ -14,6 +14,7 @@ from smtpraft.admin.control.document import DocumentHandlers
 from smtpraft.admin.control.domains import DomainChangeHandlers
 from smtpraft.admin.control.invitations import InvitationHandlers
 from smtpraft.admin.control.secrets import SecretHandlers
+from smtpraft.admin.control.tokens import TokenHandlers
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.kv import KeyHandlers
 from smtpraft.admin.loglevel import LogLevel
@@ -30,6 +31,7 @@ from smtpraft.cluster.node import Node
 from smtpraft.config import Config
 from smtpraft.control.bundle import Bundle
 from smtpraft.control.invitations import Invitations
+from smtpraft.control.named_tokens import NamedTokens
 from smtpraft.control.snapshot_room import SnapshotRoom
 from smtpraft.node import compiled_parts, logs
 from smtpraft.node.document.domains import edit_in_child
@@ -65,6 +67,7 @@ def admin_routes(
     *,
     data_dir: str,
     is_draining: Callable[[], bool],
+    is_open: Callable[[], bool],
     member_ids: Callable[[], list[str]],
     metrics: Callable[[], Iterable[Metric]],
     backup_bundle: Callable[[], Awaitable[Bundle]],
@@ -107,6 +110,7 @@ def admin_routes(
         *RepairHandlers(node, member_ids).routes(),
         *BackupHandlers(node.id, records, client.now_ms, backup_bundle, document, mail.vault, room).routes(),
         *SecretHandlers(document, records, mail.vault, mail.secrets, keys).routes(),
+        *TokenHandlers(NamedTokens(records), records, mail.accounts.catch_up_all, is_open).routes(),
         *DkimHandlers(document, records, keys, client, known_settings).routes(),
         *domains.routes(),
         *mail.accounts.routes(),

@@ -23,7 +23,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from aiohttp import web
 from prometheus_client import Metric
 
 from smtpraft.admin.certificates import NodeCertificates
@@ -43,6 +42,7 @@ from smtpraft.control.bundle import Bundle, read_bundle
 from smtpraft.control.document import DocumentRefused, NotAdopted
 from smtpraft.control.invitations import Invitations
 from smtpraft.control.join_protocol import JoinResponder
+from smtpraft.control.named_tokens import NamedTokens
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.errors import Removed, SmtpRaftError, Stopped
 from smtpraft.node import compiled_parts, exits, garbage, logs, preflight, worker
@@ -283,6 +283,7 @@ class Daemon:
                 invitations,
                 data_dir=self.data_dir,
                 is_draining=lambda: self.admin.draining,
+                is_open=lambda: self.admin.is_open,
                 member_ids=self._member_ids,
                 metrics=self._metrics,
                 backup_bundle=self._backup_bundle,
@@ -294,11 +295,12 @@ class Daemon:
                 routes,
                 token=self._token,
                 token_hash=partial(admin_token_hash, self.mail.records),
+                named_tokens=NamedTokens(self.mail.records),
                 lacks_state=self._lacks_state,
                 is_empty=self._is_empty,
                 catch_up=lambda seconds: self.mail.records.catch_up(deadline_s=seconds, with_mail=False),
                 data_dir=self.data_dir,
-                on_change=self.monitoring.activity.observe_change,
+                record=self.monitoring.record,
                 wait_settings=self.mail.follower.wait_current,
                 wait_applied=self.node.wait_applied,
             )
@@ -479,10 +481,6 @@ class Daemon:
     def admin_address(self) -> tuple[str, int]:
         """Return where the admin API listens, or ("", 0) until it does."""
         return self.admin.address if self._serving else ("", 0)
-
-    def may_operate(self, request: web.Request) -> bool:
-        """True if `request` has an operator's rights."""
-        return self.admin.may_operate(request)
 
     def failed_tasks(self) -> Sequence[str]:
         """Return the kinds of the tasks that have failed without stopping the node."""

@@ -16,7 +16,7 @@ _MAY_LAG_OPS: Final = frozenset(
     )
 )
 # Strangers cause bans and policies. If those were binding, a stranger could stop the mail of a node that lags.
-_MAY_LAG_SPACES: Final = frozenset({Space.BANS, Space.POLICIES, Space.INVITATIONS, Space.BACKUPS})
+_MAY_LAG_SPACES: Final = frozenset({Space.BANS, Space.POLICIES, Space.INVITATIONS, Space.BACKUPS, Space.CHANGES})
 
 
 def is_binding(command: bytes) -> bool:

@@ -5,7 +5,7 @@
     USERS       address -> password hashes           the users who may log in and send
     ALIASES     address or @domain -> addresses, or @domain -> @domain
     BANS        address or network -> expiry time    clients banned for failed logins
-    SECRETS     name -> key                          signing and encryption keys that all nodes share
+    SECRETS     name -> key                          keys that all nodes share, and the hashes of tokens
     GRANTS      user -> addresses and @domains       further sender addresses of a user; deleted with the user
     DISABLED    login -> a byte, or nothing          a byte: its mail is accepted as held; nothing: enabled again
     DOCUMENT    name -> state                        which revision of the service's settings is active
@@ -15,9 +15,10 @@
     BACKUPS     name -> state                        the last backup; whether a restored cluster may deliver
     UNFIT       node -> a byte, or nothing           a byte: the node runs, but its mail goes to the others
     LISTS       list and entry -> comment, expiry    addresses, domains and networks that rules refer to
+    CHANGES     time and node -> who did what        the record of changes
 
-When full, SUSPENDED, POLICIES and BANS evict their oldest record; the other spaces refuse new records. Remote domains
-choose the size of their policies, so POLICIES is also limited in bytes.
+When full, SUSPENDED, POLICIES, BANS and CHANGES evict their oldest record; the other spaces refuse new records. Remote
+domains choose the size of their policies, so POLICIES is also limited in bytes.
 
 The table is created with the first record. Older releases ignore it, and `Feature.RECORDS` ensures that they have left
 the cluster before it has a row.
@@ -74,9 +75,10 @@ class Space(enum.IntEnum):
     BACKUPS = 13
     UNFIT = 14
     LISTS = 15
+    CHANGES = 16
 
 
-_KEPT: Final = frozenset(Space) - {Space.SUSPENDED, Space.POLICIES, Space.BANS}
+_KEPT: Final = frozenset(Space) - {Space.SUSPENDED, Space.POLICIES, Space.BANS, Space.CHANGES}
 _BATCHED: Final = frozenset({Space.USERS, Space.ALIASES, Space.LISTS})
 
 

@@ -1,8 +1,6 @@
-"""What has happened to mail, and what operators have changed: the last events of each member, collected on request.
+"""What has happened to mail: the last events of each member, which it keeps in memory, collected on request.
 
-A node keeps its own in memory. Changes name users, so they have a route of their own, with the role `operate`.
-
-The author of a change is the local user, or the client's address and certificate.
+A node also keeps here the changes that it could not write into the record of changes (`record.py`).
 """
 
 from __future__ import annotations
@@ -12,10 +10,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Annotated, Final
 
-from aiohttp import web
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
 
-from smtpraft.admin.events.changes import author_of, describe_change
 from smtpraft.admin.events.rates import Sample
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.troubles.condition import ServerOutage, abridged
@@ -25,7 +22,6 @@ from smtpraft.cluster.base.queries import Members, Query
 KEPT_MAX: Final = 50  # of mail, and again of changes
 TEXT_BYTES_MAX: Final = 250
 TALLY_S: Final = 600.0
-BURST_S: Final = 1.0  # an import makes one request for each line
 
 
 class ActivityView(Struct):
@@ -37,6 +33,7 @@ class ActivityView(Struct):
     text: Annotated[str, doc("A description for people. It may quote the reply of another server.")]
     count: Annotated[int, doc("How many of its kind it stands for; `time` is that of the first.")] = 1
     author: Annotated[str, doc("For a change: who asked for it, as far as the connection shows.")] = ""
+    result: Annotated[str, choices("done", "unknown"), doc("For a change: whether it was made.")] | UnsetType = UNSET
 
 
 class ActivitiesView(Struct):
@@ -67,26 +64,25 @@ class Activity(Handlers):
         self._changes: deque[ActivityView] = deque(maxlen=KEPT_MAX)
         self._totals = {"deferred": 0, "returned": 0}
         self._outages: set[str] = set()
-        self._last_change = ("", 0.0)  # its path and time
 
     @get("/v1/activity", AccessRole.READ)
     async def get_activity(self) -> ActivitiesView:
         """List the last events of mail: outages of mail stores and relays, and deferred and returned mail."""
-        return await self._collect(ActivityRequest(changes=False))
+        return ActivitiesView((await self._collect(ActivityRequest(changes=False)))[:KEPT_MAX])
 
-    @get("/v1/changes", AccessRole.OPERATE)
-    async def get_changes(self) -> ActivitiesView:
-        """List the last changes that operators made to mail, people and members. Settings have their own history."""
-        return await self._collect(ActivityRequest(changes=True))
+    async def unsaved_changes(self) -> list[ActivityView]:
+        """Return the changes that the members have only in memory."""
+        changes = await self._collect(ActivityRequest(changes=True))
+        return [replace(each, result=each.result or "done") for each in changes]  # older releases keep only successes
 
     async def own(self, request: ActivityRequest) -> ActivitiesView:
         """Answer `ACTIVITY`."""
         return ActivitiesView(list(reversed(self._changes if request.changes else self._mail)))
 
-    async def _collect(self, request: ActivityRequest) -> ActivitiesView:
+    async def _collect(self, request: ActivityRequest) -> list[ActivityView]:
         answers = await self._members.ask_all(ACTIVITY, request)
         events = [event for answer in answers.by_node.values() for event in answer.events]
-        return ActivitiesView(sorted(events, key=lambda event: -event.time)[:KEPT_MAX])
+        return sorted(events, key=lambda event: -event.time)
 
     def observe_counts(self, sample: Sample) -> None:
         """Record the recipients that were deferred or returned since the previous call: one event in `TALLY_S`."""
@@ -108,16 +104,11 @@ class Activity(Handlers):
             self._mail.append(self._event("outage-over", f"{name} no longer holds up mail"))
         self._outages = set(reasons)
 
-    def observe_change(self, request: web.Request, body: object, result: object) -> None:
-        """Record a POST that has succeeded. A run of the same request by the same author is one event."""
-        if not (text := describe_change(request.path, body, result)):
-            return
-        event = self._event("change", text, author=abridged(author_of(request), TEXT_BYTES_MAX))
-        (path, at), self._last_change = self._last_change, (request.path, event.time)
-        if path == request.path and 0 <= event.time - at < BURST_S and self._changes[-1].author == event.author:
-            self._changes[-1].count += 1
-        else:
-            self._changes.append(event)
+    def keep_change(self, change: ActivityView) -> None:
+        """Keep a change in memory. It replaces the last one, if that has the same time."""
+        if self._changes and self._changes[-1].time == change.time:
+            self._changes.pop()
+        self._changes.append(replace(change, text=abridged(change.text, TEXT_BYTES_MAX)))
 
-    def _event(self, kind: str, text: str, *, count: int = 1, author: str = "") -> ActivityView:
-        return ActivityView(self._clock(), self._node_id, kind, abridged(text, TEXT_BYTES_MAX), count, author)
+    def _event(self, kind: str, text: str, *, count: int = 1) -> ActivityView:
+        return ActivityView(self._clock(), self._node_id, kind, abridged(text, TEXT_BYTES_MAX), count)

@@ -1,81 +1,153 @@
-"""Says what a request has changed, and who sent it. Only the fields that `CHANGES` names are quoted: no secret."""
+"""Says what a request changes, and who sent it. Only the fields that `TEXTS` names are quoted: no secret."""
 
 from __future__ import annotations
 
 import re
 import socket
 import struct
+from collections.abc import Mapping
 from typing import Final
 
 from aiohttp import web
+from msgspec import UNSET, Struct
+from msgspec.structs import asdict
 
 from smtpraft.admin.access import is_local, names_of
+from smtpraft.admin.caller import caller_of
+from smtpraft.admin.people.imports import DeletedImportedView, ImportedRowsView
+from smtpraft.admin.troubles.condition import abridged
 
-CHANGES: Final = {
-    "/v1/queue/hold": "{changed} held",
-    "/v1/queue/release": "{changed} released",
-    "/v1/queue/delete": "{changed} deleted",
-    "/v1/queue/flush": "{changed} retried",
-    "/v1/destinations/suspend": "Delivery to {destination} suspended",
-    "/v1/destinations/resume": "Delivery to {destination} resumed",
-    "/v1/users/add": "User {name} added",
-    "/v1/users/import": "User {name} imported",
-    "/v1/users/password": "Password of {name} changed",
-    "/v1/users/delete": "User {name} deleted",
-    "/v1/users/disable": "User {name} disabled",
-    "/v1/users/enable": "User {name} enabled",
-    "/v1/users/app-passwords/add": "App password of {name} added",
-    "/v1/users/app-passwords/delete": "App password of {name} deleted",
-    "/v1/users/grant": "{name} may send as {address}",
-    "/v1/users/revoke": "{name} may no longer send as {address}",
-    "/v1/aliases/put": "Alias {name} set",
-    "/v1/aliases/add": "Targets added to the alias {name}",
-    "/v1/aliases/delete": "Alias {name}, or targets of it, deleted",
-    "/v1/bans/delete": "Ban of {network} lifted",
-    "/v1/lists/add": "Entries added to the list {name}",
-    "/v1/lists/delete": "List {name}, or entries of it, deleted",
-    "/v1/imports/finish": "Import of {table} from {source}",
-    "/v1/members/add": "Members added",
-    "/v1/members/promote": "{node} promoted",
-    "/v1/members/rebuild": "Rebuild of the database of {node} requested",
-    "/v1/members/recompute": "Databases with a wrong total accepted",
-    "/v1/members/reinstate": "Database of {node} reinstated",
-    "/v1/members/remove": "{node} removed",
-    "/v1/members/replace": "{node} replaced",
-    "/v1/leader/transfer": "Leadership transferred",
-    "/v1/certificates/renew": "Certificate ordered",
-    "/v1/reload": "Settings reloaded",
-    "/v1/config/detach": "The nodes returned to their own files",
-    "/v1/dkim/rotate": "Next DKIM key of {domain} made",
-    "/v1/dkim/withdraw": "DKIM key of {domain} withdrawn",
-    "/v1/dkim/import": "DKIM key {selector} of {domain} imported",
-    "/v1/secrets/set": "Secret {name} set",
-    "/v1/secrets/delete": "Secret {name} deleted",
-    "/v1/secrets/rekey": "Change of the cluster's secret begun",
-    "/v1/secrets/rekey/finish": "Change of the cluster's secret finished",
-    "/v1/invitations": "Invitation made",
-    "/v1/invitations/withdraw": "Invitation withdrawn",
-    "/v1/backup/record": "Backup made",
-    "/v1/restore/finish": "Delivery allowed after the restore",
+TEXT_BYTES_MAX: Final = 1600
+LIST_BYTES_MAX: Final = 1400  # a hundred queue ids
+FIELD_BYTES_MAX: Final = 320
+
+_WHICH: Final = "[: {ids}][: {filter}][: {all}]"
+_REVISION: Final = "[, as revision {answer.revision}][: {answer.changed}]"
+TEXTS: Final = {
+    "POST /v1/queue/hold": "{messages} held" + _WHICH,
+    "POST /v1/queue/release": "{messages} released" + _WHICH,
+    "POST /v1/queue/delete": "{messages} deleted" + _WHICH,
+    "POST /v1/queue/flush": "{messages} retried" + _WHICH,
+    "POST /v1/destinations/suspend": "Delivery to {destination} suspended",
+    "POST /v1/destinations/resume": "Delivery to {destination} resumed",
+    "POST /v1/users/add": "User {name} added",
+    "POST /v1/users/import": "User {name} imported",
+    "POST /v1/users/password": "Password of {name} changed",
+    "POST /v1/users/delete": "User {name} deleted",
+    "POST /v1/users/disable": "User {name} disabled",
+    "POST /v1/users/enable": "User {name} enabled",
+    "POST /v1/users/app-passwords/add": "App password {label} of {name} added",
+    "POST /v1/users/app-passwords/delete": "App password {label} of {name} deleted",
+    "POST /v1/users/grant": "{name} may send as {address}",
+    "POST /v1/users/revoke": "{name} may no longer send as {address}",
+    "POST /v1/aliases/put": "Alias {name} set: {targets}",
+    "POST /v1/aliases/add": "Targets added to the alias {name}: {targets}",
+    "POST /v1/aliases/delete": "Deleted from the alias {name}: [{targets}|all targets]",
+    "POST /v1/bans/delete": "Ban of {network} lifted",
+    "POST /v1/lists/add": "Added to the list {name}: [{entries}|nothing]",
+    "POST /v1/lists/delete": "Deleted from the list {name}: [{entries}|the whole list]",
+    "POST /v1/imports/put": "Import of {table} from {source}",
+    "POST /v1/imports/delete": "Import of {table} from {source}",
+    "POST /v1/members/add": "Members added: {members}",
+    "POST /v1/members/promote": "{node} promoted",
+    "POST /v1/members/rebuild": "Rebuild of the database of {node} requested",
+    "POST /v1/members/recompute": "Databases with a wrong total accepted",
+    "POST /v1/members/reinstate": "Database of {node} reinstated",
+    "POST /v1/members/remove": "{node} removed",
+    "POST /v1/members/replace": "{node} replaced",
+    "POST /v1/members/move": "Node moved[ to {answer.address}]",
+    "POST /v1/leader/transfer": "Leadership transferred[ to {answer.to}]",
+    "POST /v1/leader/step-down": "Node told not to lead",
+    "POST /v1/leader/forget": "Node told to forget its leader",
+    "POST /v1/log/level": "Log level set to {level}",
+    "POST /v1/certificates/renew": "Certificate ordered",
+    "POST /v1/reload": "Settings reloaded",
+    "POST /v1/config": "Settings changed" + _REVISION,
+    "POST /v1/config/undo": "Earlier settings restored" + _REVISION,
+    "POST /v1/config/adopt": "The cluster took over the settings of a node",
+    "POST /v1/config/detach": "The nodes returned to their own files",
+    "POST /v1/domains/add": "Domain {name} added",
+    "POST /v1/domains/remove": "Domain {name} removed",
+    "POST /v1/dkim/rotate": "Next DKIM key of {domain} made",
+    "POST /v1/dkim/withdraw": "DKIM key[ {selector}] of {domain} withdrawn",
+    "POST /v1/dkim/import": "DKIM key {selector} of {domain} imported",
+    "POST /v1/secrets/set": "Secret {name} set",
+    "POST /v1/secrets/delete": "Secret {name} deleted",
+    "POST /v1/secrets/rekey": "Change of the cluster's secret begun",
+    "POST /v1/secrets/rekey/finish": "Change of the cluster's secret finished",
+    "POST /v1/secrets/admin-token": "Admin token changed",
+    "POST /v1/tokens/add": "Token {name} added, with the role {role}[ for {login}]",
+    "POST /v1/tokens/revoke": "Token {name} revoked",
+    "POST /v1/invitations": "Invitation[ {answer.id}] made[ to replace {replaces}]",
+    "POST /v1/invitations/withdraw": "Invitation[ {answer.id}] withdrawn",  # the request may quote its key
+    "POST /v1/backup/record": "Backup made",
+    "POST /v1/restore/finish": "Delivery allowed after the restore",
+    "GET /v1/queue/{id}/body": "Text of the message {id} read",
+    "GET /v1/queue/{id}/headers": "Header of the message {id} read",
+    "GET /v1/snapshot": "Snapshot with all queued mail downloaded",
+    "GET /v1/secrets/export": "Keys and passwords exported",
+    "GET /v1/backup/bundle": "The cluster's secret and a node's files downloaded",
 }
-"""By path. `{changed}` is the number of messages in the answer; any other name is a field of the request."""
+"""By route. `{name}` is a field of the request or its path, and `{answer.name}` one of the answer. `[a|b]` is `a` if
+its field has a value, and otherwise `b`. `{messages}` is the number of the changed messages."""
 
-FIELD: Final = re.compile(r"\{(\w+)\}")
+NOT_RECORDED: Final = frozenset(
+    f"POST /v1/{path}" for path in ("kv/{key:(?s:.+)}", "explain", "aliases/domains", "imports/finish", "backup/run")
+)
+"""The map belongs to programs. The others are questions, or end what is already recorded."""
+
+FIELD: Final = re.compile(r"\{([\w.]+)\}")
+_CHOICE: Final = re.compile(r"\[([^]|]*)\|?([^]]*)\]")
 _CREDENTIALS: Final = struct.Struct("iII")  # unix(7): pid, uid, gid
 
 
-def describe_change(path: str, body: object, result: object) -> str:
-    """Return a line about a request that has succeeded, or "" if it is no event."""
-    text, count = CHANGES.get(path, ""), getattr(result, "changed", None)
-    if getattr(body, "dry_run", False) or count == 0:
+def describe_change(route: str, parameters: Mapping[str, str], body: Struct | None, answer: object = None) -> str:
+    """Return a line about a request, or "" if it is not recorded. Without an `answer`, it says what was asked for."""
+    fields: dict[str, object] = {**parameters, **(asdict(body) if body else {})}
+    if route not in TEXTS or fields.get("dry_run"):
         return ""
-    messages = "1 message" if count == 1 else f"{count} messages"
-    return FIELD.sub(lambda field: messages if field[1] == "changed" else str(getattr(body, field[1])), text)
+    if isinstance(answer, Struct):
+        fields |= {f"answer.{name}": value for name, value in asdict(answer).items()}
+    count = fields.get("answer.changed")
+    fields["messages"] = "Messages" if count is None else "1 message" if count == 1 else f"{count} messages"
+
+    def choose(choice: re.Match[str]) -> str:
+        return choice[1] if all(fields.get(name) for name in FIELD.findall(choice[1])) else choice[2]
+
+    text = FIELD.sub(lambda field: _quoted(field[1], fields[field[1]]), _CHOICE.sub(choose, TEXTS[route]))
+    return abridged(text, TEXT_BYTES_MAX)
+
+
+def has_changed(answer: object) -> bool:
+    """False if an answer says that nothing was changed."""
+    if isinstance(answer, ImportedRowsView):
+        return any(row.effect in ("added", "changed") for row in answer.rows)
+    if isinstance(answer, DeletedImportedView):
+        return bool(answer.names)
+    return getattr(answer, "changed", None) != 0 and not getattr(answer, "unchanged", False)
+
+
+def _quoted(name: str, value: object) -> str:
+    if isinstance(value, Struct):
+        value = {name: each for name, each in asdict(value).items() if each is not UNSET}
+    if isinstance(value, dict):
+        value = [f"{name} {each}" for name, each in value.items()]
+    if not isinstance(value, list | tuple):
+        return name if value is True else abridged(str(value), FIELD_BYTES_MAX)
+    shown, size_bytes = list[str](), 0
+    for item in value:
+        text = _quoted(name, item)
+        if (size_bytes := size_bytes + len(text.encode("utf-8", "replace")) + 2) > LIST_BYTES_MAX:
+            return f"{', '.join(shown)} and {len(value) - len(shown)} more"
+        shown.append(text)
+    return ", ".join(shown)
 
 
 def author_of(request: web.Request) -> str:
-    """Return the local user, or the address of the client with the name in its certificate."""
+    """Return the name of the client's token or certificate with its address, or else the local user."""
     transport = request.transport
+    if name := caller_of(request).name:
+        return f"token {name} at {request.remote or 'the Unix socket'}"
     if transport is None or transport.is_closing():
         return request.remote or "a client that has left"
     if is_local(request):
@@ -83,4 +155,4 @@ def author_of(request: web.Request) -> str:
         _, uid, _ = _CREDENTIALS.unpack(own.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
         return f"user {uid}" if uid else "root"
     name = min(names_of(transport.get_extra_info("peercert") or {}), default="an operator")
-    return f"{name} at {request.remote}"
+    return f"{abridged(name, FIELD_BYTES_MAX // 2)} at {request.remote}"

@@ -43,6 +43,7 @@ _LACKS: Final = (
     "Mail that was delivered after it is delivered again. Keys and accounts that were removed after it are back.\n"
     "Remove from DNS the old names and addresses that no new node takes over. Earlier invitations are void.\n"
 )
+_TOKENS: Final = "The backup's tokens work: {names}. Use `smtpraft token revoke` on those that were revoked since.\n"
 _FROM_FILES: Final = (
     "This cluster runs from files: this node has the settings, keys and passwords of {file}.\n"
     "To add machines, run `smtpraft config adopt` and then `smtpraft member invite`, or use `smtpraft member add`."
@@ -106,6 +107,8 @@ def restore(arguments: Namespace) -> int:
         left = what_is_left(client, config, folder.node.public, stays_up=machine.installs)
         made = f"{printable(info.node_id)} at {facts(name, info)['made_at']}"
         print(f"\nRestored the state of {made}. Messages in the queue: {messages}.\n{_LACKS}")
+        if tokens := ", ".join(each["name"] for each in answer(client, "/v1/tokens")["tokens"]):
+            print(_TOKENS.format(names=tokens))
         machine.print_result(folder)
         if not is_at_same_place(as_config(bundle.settings), folder.node):
             print_records(config, folder.node)

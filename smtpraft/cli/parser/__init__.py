@@ -18,6 +18,7 @@ from typing import Final
 
 from smtpraft._version import __version__
 from smtpraft.cli.parser import (
+    access,
     cluster,
     joining,
     lists,
@@ -48,6 +49,7 @@ _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
         running.cert,
         secrets.dkim,
         secrets.secret,
+        access.token,
     ),
     "Find and manage mail": (mail.trace, mail.outcomes, mail.explain, mail.queue, mail.where, mail.sendmail),
     "Users and addresses": (people.user, people.alias, people.ban, lists.block, lists.allow, lists.list),
@@ -57,6 +59,7 @@ _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
         monitoring.check,
         monitoring.top,
         monitoring.events,
+        access.changes,
         monitoring.log,
         monitoring.report,
     ),

@@ -82,7 +82,7 @@ def new_token(client: ApiClient, arguments: Namespace) -> int:
     print(
         "smtpraft: this is the admin token of all nodes now. Keep it: it is not shown again. The token in each node's "
         "admin.token_file no longer works; replace it where scripts read that file. A node without that file now "
-        "asks for the token too.",
+        "asks for the token too. Named tokens stay: see `smtpraft token list`.",
         file=sys.stderr,
     )
     peers = result_of(client.request("GET", "/v1/status"))["peers"]

@@ -21,6 +21,7 @@ from smtpraft.admin.events import charts
 from smtpraft.admin.events.activity import ACTIVITY, Activity
 from smtpraft.admin.events.feed import Feed
 from smtpraft.admin.events.rates import SAMPLE_S, History, Sample
+from smtpraft.admin.events.record import ChangeRecord
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.links import LinkHandlers
@@ -67,6 +68,7 @@ class Monitoring:
         self._has_charts = False  # until the saved charts are loaded, they must not be overwritten
         self.feed = Feed()
         self.activity = Activity(node, node.id)
+        self.record = ChangeRecord(parts.mail.records, self.activity, node.id, node.has_quorum)
         self._watch = Watch(self.feed, node.status, node.wait_changed, client.to_wall_ms)
         self._condition = OwnCondition(parts, self.activity.observe_outages)
         self._readings = Readings(parts, self._condition)
@@ -87,6 +89,7 @@ class Monitoring:
             *LinkHandlers(node).routes(),
             *destinations.routes(),
             *self.activity.routes(),
+            *self.record.routes(),
             *SenderHandlers(history.keeper, client.to_wall_ms).routes(),
         ]
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from aiohttp import web
-
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.node import Node
@@ -37,9 +35,6 @@ class MonitoredNode(Protocol):
 
     def admin_address(self) -> tuple[str, int]:
         """Return where the admin API listens, or ("", 0) until it does."""
-
-    def may_operate(self, request: web.Request) -> bool:
-        """True if `request` has an operator's rights."""
 
     def failed_tasks(self) -> Sequence[str]:
         """Return the kinds of the tasks that have failed without stopping the node."""

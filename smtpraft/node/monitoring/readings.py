@@ -36,7 +36,6 @@ class Readings:
         self.oldest_age_s = parts.client.oldest_age_s
         self.differences = parts.settings_differences
         self.service = parts.service_facts
-        self.may_operate = parts.may_operate
 
     def losses(self) -> Losses:
         """Return the mail that has been deleted lately, although its sender could not be told."""

@@ -25,6 +25,8 @@ MAKING: Final = (
     ("/v1/queue/hold", {"all": True}, 200),
     ("/v1/explain", {"client": "127.0.0.1", "sender": "a@x.example", "recipients": ["b@y.example"]}, 200),
     ("/v1/invitations", {}, 403),
+    ("/v1/tokens/add", {"name": "ann", "role": "read"}, 403),
+    ("/v1/tokens/revoke", {"name": "ann"}, 404),
     ("/v1/invitations/withdraw", {"id": "0123456789abcdef"}, 404),
     ("/v1/kv/{key}", {"value": "blue"}, 200),
     ("/v1/kv/{key}", {"value": "green", "revision": 0}, 409),

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 import aiohttp
 import pytest
 
+from smtpraft.admin.routes import Route
 from smtpraft.control.admin_token import new_admin_token
 from smtpraft.errors import NotReplicated
 from smtpraft.spool.recordclient import Records
@@ -86,12 +86,12 @@ async def test_a_reload_that_replaces_its_own_token_is_answered(
 ) -> None:
     async with daemon(tmp_path, token=OLD.encode()) as (node, session):
 
-        async def replace_token(_: bool) -> None:
+        async def replace_token(*arguments: object) -> object:
             node.admin.set_token(READ.encode())
+            return await call(*arguments)
 
-        (endpoint,) = [each for each in node.admin._endpoints.items() if each[1].path == "/v1/reload"]
-        monkeypatch.setitem(node.admin._endpoints, endpoint[0], replace(endpoint[1], needs_settings=True))
-        monkeypatch.setattr(node.admin, "_wait_settings", replace_token)
+        call = Route.call
+        monkeypatch.setattr(Route, "call", replace_token)
         assert (await ask(session, "/v1/reload", {}, token=OLD))[0] != 401
         assert (await ask(session, "/v1/status", token=OLD))[0] == 401
 

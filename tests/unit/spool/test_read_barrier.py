@@ -12,7 +12,7 @@ from tests.rig.parts.spool import ENVELOPE
 
 @pytest.mark.parametrize("space", Space)
 def test_records_bind_unless_no_decision_on_mail_needs_them_at_once(space: Space) -> None:
-    may_lag = space in (Space.BANS, Space.POLICIES, Space.INVITATIONS, Space.BACKUPS)
+    may_lag = space in (Space.BANS, Space.POLICIES, Space.INVITATIONS, Space.BACKUPS, Space.CHANGES)
     assert {is_binding(commands.encode_record(space, "key", value)) for value in (b"value", None)} == {not may_lag}
 
 

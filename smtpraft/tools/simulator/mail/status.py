@@ -8,8 +8,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from aiohttp import web
-
 from smtpraft.admin.events.charts import Charts
 from smtpraft.admin.events.feed import Feed
 from smtpraft.admin.events.rates import History
@@ -82,10 +80,6 @@ class NodeTroubles:
     def admin_address(self) -> tuple[str, int]:
         """Return no address."""
         return "", 0
-
-    def may_operate(self, request: web.Request) -> bool:
-        """False: there are no requests."""
-        return False
 
     def failed_tasks(self) -> Sequence[str]:
         """Return none: a failed task ends the simulation."""

@@ -1,0 +1,192 @@
+"""The record of changes: who changed what, and who read the text of a message. All nodes have it.
+
+A request is recorded before it acts, with the result "unknown". That write also applies every earlier revocation, so
+the server checks the token again after it. Afterwards the record gets the result, or is deleted if nothing has changed.
+
+If the write fails, a named token is refused. Any other client goes on, because repairs must work without a majority or
+disk space. Its change is then kept in this node's memory, as all changes are below `Feature.CHANGES`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Annotated, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.caller import caller_of
+from smtpraft.admin.events.activity import KEPT_MAX, Activity, ActivityView
+from smtpraft.admin.events.changes import author_of, describe_change, has_changed
+from smtpraft.admin.requests import PAGE_SIZE_ERROR, FieldRule, PageSize
+from smtpraft.admin.routes import AccessRole, Endpoint, Handlers, get
+from smtpraft.admin.views import Cursor, doc
+from smtpraft.errors import SmtpRaftError
+from smtpraft.features import Feature
+from smtpraft.spool.recordclient import Records
+from smtpraft.spool.records import Space
+from smtpraft.spool.types import MessageNotFound
+
+log = logging.getLogger("smtpraft.admin.changes")
+
+NAMED_WAIT_S: Final = 3.0  # for the first write of a named token: longer than an election
+WAIT_S: Final = 0.4  # for any other write, which may still commit afterwards
+READ_S: Final = 1.0  # for a majority to confirm the list
+RUN_S: Final = 60.0  # within this time, the same change by the same author is only counted: an import has many requests
+DONE: Final = "done"
+UNKNOWN: Final = "unknown"
+_NOT_RECORDED: Final = (
+    "nothing was done: this node cannot write the record of changes without a majority and free disk space. "
+    "Try another node; the Unix socket and the admin token work without the record"
+)
+
+
+class Change(Struct, frozen=True):
+    """A record in `Space.CHANGES`."""
+
+    time: float
+    node: str
+    author: str
+    text: str
+    result: str = UNKNOWN
+    count: int = 1
+
+    @property
+    def key(self) -> str:
+        """Its key, and its place in the list."""
+        return _key(self.time, self.node)
+
+    def view(self) -> ActivityView:
+        """Return it as the API shows it."""
+        return ActivityView(self.time, self.node, "change", self.text, self.count, self.author, self.result)
+
+
+class ChangesQuery(Struct, kw_only=True):
+    """The query of the record of changes."""
+
+    match: Annotated[str, Meta(max_length=320), doc("Only those whose text or author contains this, in any case.")] = ""
+    after: Annotated[str, doc("`next` of the previous page.")] = ""
+    limit: Annotated[PageSize, FieldRule(PAGE_SIZE_ERROR)] = KEPT_MAX
+
+
+class ChangesView(Struct):
+    """A page of changes, newest first."""
+
+    events: list[ActivityView]
+    next: Cursor
+
+
+class ChangeRecord(Handlers):
+    """Writes and lists the record."""
+
+    tag = "look"
+
+    def __init__(self, records: Records, activity: Activity, node_id: str, has_quorum: Callable[[], bool]) -> None:
+        self._records = records
+        self._activity = activity
+        self._node_id = node_id
+        self._has_quorum = has_quorum
+        self._last: Change | None = None
+
+    @get("/v1/changes", AccessRole.OPERATE)
+    async def get_changes(self, query: ChangesQuery) -> ChangesView:
+        """List who has changed what, and who has read the text of a message.
+
+        Without a majority, the list may lack the newest changes.
+        """
+        unsaved = {_key(each.time, each.node): each for each in await self._activity.unsaved_changes()}
+        if self._has_quorum():
+            with contextlib.suppress(SmtpRaftError):
+                await self._records.catch_up(deadline_s=READ_S)
+        found = list(islice(self._matching(query, unsaved), query.limit + 1))
+        page = found[: query.limit]
+        return ChangesView(page, _key(page[-1].time, page[-1].node) if len(found) > query.limit else None)
+
+    def _matching(self, query: ChangesQuery, unsaved: dict[str, ActivityView]) -> Iterator[ActivityView]:
+        stored, match = self._records.of(Space.CHANGES), query.match.lower()
+        for key in sorted([*stored, *(key for key in unsaved if key not in stored)], reverse=True):
+            if not query.after or key < query.after:
+                change = unsaved.get(key) or msgspec.msgpack.decode(stored[key], type=Change).view()
+                if match in change.text.lower() or match in change.author.lower():
+                    yield change
+
+    async def begin(self, request: web.Request, endpoint: Endpoint, body: Struct | None) -> Recording | None:
+        """Record what a request asks for, before it acts. Return None if it is none that is recorded.
+
+        Raises:
+            ApiError: 503, the client has a named token, and the record was not written.
+        """
+        route = f"{request.method} {endpoint.path}"
+        if not (text := describe_change(route, request.match_info, body)):
+            return None
+        change, earlier = Change(time.time(), self._node_id, author_of(request), text), self._last
+        if earlier and (earlier.author, earlier.text) == (change.author, text) and change.time - earlier.time < RUN_S:
+            change = replace(earlier, result=UNKNOWN, count=earlier.count + 1)
+        else:
+            earlier = None
+        log.info("change asked for author=%r text=%r", change.author, text)
+        recording = Recording(route, dict(request.match_info), body, change, earlier)
+        if not caller_of(request).name:
+            recording.is_saved = await self._save_if_quick(change.key, change)
+        elif await self._save(change.key, change, NAMED_WAIT_S):
+            recording.is_saved = True
+        else:
+            await self._take_back(recording)
+            raise ApiError(503, _NOT_RECORDED, "not-replicated")
+        return recording
+
+    async def end(self, recording: Recording, answer: object) -> None:
+        """Record the answer of a request that has succeeded."""
+        if not has_changed(answer):
+            await self._take_back(recording)
+            return
+        text = describe_change(recording.route, recording.parameters, recording.body, answer)
+        self._last = change = replace(recording.change, text=text, result=DONE)
+        if not await self._save_if_quick(change.key, change):
+            self._activity.keep_change(change.view())
+
+    async def end_failed(self, recording: Recording, error: BaseException) -> None:
+        """Record the end of a request that has raised `error`. Only a refusal is certain to have changed nothing."""
+        if isinstance(error, MessageNotFound) or (isinstance(error, ApiError) and error.status < 500):
+            await self._take_back(recording)
+        elif not recording.is_saved:
+            self._activity.keep_change(recording.change.view())
+
+    async def _take_back(self, recording: Recording) -> None:
+        await self._save_if_quick(recording.change.key, recording.earlier)
+
+    async def _save_if_quick(self, key: str, change: Change | None) -> bool:
+        return self._records.level >= Feature.CHANGES and self._has_quorum() and await self._save(key, change, WAIT_S)
+
+    async def _save(self, key: str, change: Change | None, wait_s: float) -> bool:
+        value = None if change is None else msgspec.msgpack.encode(change)
+        try:
+            async with asyncio.timeout(wait_s):
+                await self._records.write(Space.CHANGES, key, value, level=Feature.CHANGES, deadline_s=NAMED_WAIT_S)
+                return await self._records.wait_read()
+        except (SmtpRaftError, TimeoutError):
+            return False
+
+
+class Recording(Struct):
+    """A request between `begin` and its end."""
+
+    route: str
+    parameters: dict[str, str]
+    body: Struct | None
+    change: Change
+    earlier: Change | None
+    """The record as it was, if the request is counted in an existing one."""
+    is_saved: bool = False
+
+
+def _key(at: float, node: str) -> str:
+    return f"{at:017.6f}-{node}"

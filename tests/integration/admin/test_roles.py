@@ -1,0 +1,197 @@
+"""Named tokens: what each role may do, and what a revocation ends."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from smtpraft.admin.caller import Caller
+from smtpraft.admin.client.exits import Exit
+from smtpraft.admin.openapi import all_handlers
+from smtpraft.admin.routes import AccessRole, Route
+from smtpraft.control.named_tokens import NamedToken
+from smtpraft.spool.recordclient import Records
+from tests.rig.cluster.commands import typed
+from tests.rig.cluster.daemon import ask, endpoint
+from tests.rig.waiting import LIMIT_S
+
+from .staff import ADMIN, SECRET_TEXT, SHOP, site
+
+HELPDESK = {
+    *(f"GET /v1/{path}" for path in ("whoami", "status", "overview", "events", "troubles", "activity", "charts")),
+    *(f"GET /v1/{path}" for path in ("domains", "certificates", "search", "queue", "queue/{id}", "queue/{id}/trace")),
+    *(f"GET /v1/{path}" for path in ("corrections", "bans", "lists/entries")),
+    *(f"POST /v1/{path}" for path in ("bans/delete", "queue/flush", "queue/release", "lists/add", "lists/delete")),
+}
+OUTCOMES = {"GET /v1/whoami", "GET /v1/outcomes"}
+ENDPOINTS = {f"{each.method} {each.path}": each for group in all_handlers() for each in group.endpoints()}
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+def up_to(role: AccessRole) -> set[str]:
+    return {route for route, each in ENDPOINTS.items() if each.role <= role}
+
+
+async def test_each_role_reaches_its_routes_and_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request that passes the guard is stopped before it is parsed, so that no route changes the node."""
+
+    async def passed(*_: object) -> None:
+        raise aiohttp.web.HTTPNotAcceptable
+
+    public = up_to(AccessRole.NOBODY)
+    async with site(tmp_path) as it:
+        expected = {
+            await it.token("a", "read"): up_to(AccessRole.READ),
+            await it.token("b", "helpdesk"): public | HELPDESK,
+            await it.token("c", "operate"): up_to(AccessRole.OPERATE),
+            await it.token("d", "outcomes"): public | OUTCOMES,
+            ADMIN: up_to(AccessRole.OPERATE),
+            f"b.{'0' * 64}": public,
+        }
+        monkeypatch.setattr(Route, "parse", passed)
+        for token, routes in expected.items():
+            for session in (it.port,) if token == ADMIN else (it.port, it.socket):
+                statuses = {}
+                for route, each in ENDPOINTS.items():
+                    path, body = re.sub(r"\{.*\}", "1", each.path), {} if each.method == "POST" else None
+                    statuses[route], _ = await ask(session, path, body, token)
+                assert {route for route, status in statuses.items() if status == 406} == routes, token
+                assert set(statuses.values()) == {406, 401 if routes is public else 403}
+
+
+@pytest.mark.parametrize("role", ["helpdesk", "outcomes"])
+def test_a_new_route_is_denied(role: str) -> None:
+    caller = Caller(token=NamedToken("ann", role, "", 0.0, b""))
+    assert not caller.may(AccessRole.READ, ("GET", "/v1/new"))
+    assert not caller.may(AccessRole.OPERATE, ("POST", "/v1/status"))
+
+
+@pytest.mark.parametrize(
+    ("step", "role", "expected"),
+    [
+        (AccessRole.READ, "helpdesk", "helpdesk"),
+        (AccessRole.READ, "outcomes", "read"),
+        (AccessRole.OPERATE, "helpdesk", "operate"),
+    ],
+)
+def test_a_certificate_adds_to_a_token(step: AccessRole, role: str, expected: str) -> None:
+    caller = Caller(step, NamedToken("ann", role, "", 0.0, b""))
+    assert (caller.role, caller.may(AccessRole.READ, ("GET", "/metrics"))) == (expected, True)
+
+
+async def test_helpdesk_releases_only_quarantined_mail_that_it_names(tmp_path: Path) -> None:
+    async with site(tmp_path) as it:
+        token = await it.token("ann", "helpdesk")
+        free, held, stolen = await it.message(), await it.message(held=""), await it.message(user=SHOP)
+        poison = await it.message(held="")
+        assert (await it.ask("/v1/queue/hold", {"ids": [held]}))[1]["changed"] == 1
+        await it.node.client.hold_poison(poison, (await it.node.client.get(poison)).epoch, "it crashes")
+        await it.ask("/v1/users/add", {"name": SHOP, "password": "correct horse battery"})
+        assert (await it.ask("/v1/users/disable", {"name": SHOP}))[0] == 200
+        for action in ("release", "flush"):
+            for body in ({"all": True}, {"filter": {"state": "quarantined"}}, {"ids": [free] * 101}):
+                assert (await it.ask(f"/v1/queue/{action}", body, token))[0] == 403
+        for other in (held, stolen, poison):
+            status, refusal = await it.ask("/v1/queue/release", {"ids": [free, other]}, token)
+            assert (status, other in refusal["error"]) == (403, True)
+        assert (await it.ask("/v1/queue/flush", {"ids": [held, stolen, poison]}, token))[0] == 200
+        assert [each["state"] for each in (await it.ask("/v1/queue"))[1]["messages"]] == ["held"] * 4
+        assert (await it.ask("/v1/queue/release", {"ids": [free]}, token))[1]["changed"] == 1
+        assert await it.changes("match=released") == [("token ann at 127.0.0.1", f"1 message released: {free}")]
+
+
+async def test_no_route_of_helpdesk_shows_a_text(tmp_path: Path) -> None:
+    async with site(tmp_path) as it:
+        token, message = await it.token("ann", "helpdesk"), await it.message()
+        for route in HELPDESK - {"GET /v1/events"}:
+            if route.startswith("GET"):
+                status, shown = await it.ask(f"{route[4:].format(id=message)}?details=1&ids={message}", token=token)
+                assert (status, SECRET_TEXT in str(shown)) == (200, False), route
+        assert SECRET_TEXT in str(await it.ask(f"/v1/queue/{message}/headers"))
+
+
+async def test_a_revocation_ends_the_streams_of_that_token_alone(tmp_path: Path) -> None:
+    async with site(tmp_path) as it:
+        ann, bob = await it.token("ann", "helpdesk"), await it.token("bob.smith", "operate")
+        async with (
+            it.port.get("/v1/events", headers=bearer(ann)) as ended,
+            it.port.get("/v1/events", headers=bearer(bob)) as other,
+        ):
+            assert (await it.ask("/v1/tokens/revoke", {"name": "Ann"}, bob))[0] == 200
+            with pytest.raises(aiohttp.ClientError):
+                await asyncio.wait_for(ended.read(), LIMIT_S)
+            it.node.monitoring.feed.publish("cluster", "note", "afterwards")
+            await asyncio.wait_for(other.content.readuntil(b"afterwards"), LIMIT_S)
+        status, refusal = await it.ask("/v1/whoami", token=ann)
+        assert (status, "revoked" in refusal["error"]) == (401, True)
+        assert await it.token("ann", "helpdesk") != ann
+        assert (await it.ask("/v1/whoami", token=ann))[0] == 401
+        assert (await it.ask("/v1/tokens/revoke", {"name": "bob.smith"}, bob))[0] == 200
+        assert (await it.ask("/v1/whoami", token=bob))[0] == 401
+
+
+async def test_a_revocation_that_commits_before_the_record_stops_the_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with site(tmp_path) as it:
+        token, message, write = await it.token("ann", "operate"), await it.message(), Records.write
+
+        async def revoke_first(*arguments: object, **options: object) -> None:
+            monkeypatch.setattr(Records, "write", write)
+            assert (await it.ask("/v1/tokens/revoke", {"name": "ann"}))[0] == 200
+            await write(*arguments, **options)
+
+        monkeypatch.setattr(it.node.admin, "end_revoked", lambda: None)  # it would hide the answer
+        monkeypatch.setattr(Records, "write", revoke_first)
+        assert (await it.ask("/v1/queue/delete", {"ids": [message]}, token))[0] == 401
+        assert await it.node.client.get(message) is not None
+
+
+async def test_a_shared_token_may_look_like_a_named_one(tmp_path: Path) -> None:
+    async with site(tmp_path, shared := f"ann.{'0' * 64}") as it:
+        await it.token("ann", "read")
+        assert await it.ask("/v1/whoami", token=shared) == (200, {"name": "", "role": "operate", "login": ""})
+
+
+async def test_an_open_node_makes_no_token(tmp_path: Path) -> None:
+    async with site(tmp_path, "") as it:
+        status, refusal = await ask(it.socket, "/v1/tokens/add", {"name": "ann", "role": "read"})
+        assert (status, "secret new-token" in refusal["error"]) == (409, True)
+
+
+async def test_the_commands_add_list_and_revoke(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    async with site(tmp_path) as it:
+
+        async def run(words: str, *where: str) -> tuple[int, str, str]:
+            return await typed(capsys, *words.split(), *(where or ("--endpoints", f"unix:{tmp_path}/admin.sock")))
+
+        status, token, notes = await run("token add Shop --role outcomes --login Shop@Example.org")
+        assert (status, "#token" in notes) == (Exit.OK, False)
+        who = {"name": "shop", "role": "outcomes", "login": SHOP}
+        assert await it.ask("/v1/whoami", token=token.strip()) == (200, who)
+        (file := tmp_path / "token").write_text(token)
+        as_shop = ("--endpoints", endpoint(it.node), "--token-file", str(file))
+        assert (await run("outcomes", *as_shop))[0] == Exit.OK
+        assert "the role outcomes may not" in (await run("token list", *as_shop))[2]
+        for words, expected, reason in (
+            ("token add shop --role read", Exit.FAILED, "exists"),
+            ("token add ann --role outcomes", Exit.USAGE, "--login"),
+            ("token add a/b --role read", Exit.USAGE, "letters, digits"),
+            ("token revoke ann", Exit.NO_SUCH, "no token ann"),
+        ):
+            status, _, error = await run(words)
+            assert (status, reason in error) == (expected, True), error
+        assert (await run("token list"))[1].splitlines()[1].split()[:3] == ["shop", "outcomes", SHOP]
+        assert (await run("token revoke shop"))[:2] == (Exit.OK, "The token shop is revoked.\n")
+        lines = (await run("changes SHOP"))[1].splitlines()
+        assert [line.split("  ")[-1] for line in lines[1:]] == [
+            "Token shop added, with the role outcomes for Shop@Example.org",
+            "Token shop revoked",
+        ]
