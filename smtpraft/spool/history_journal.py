@@ -2,10 +2,16 @@
 
 It is not part of the replicated state, and never affects it. A record holds the command's header as it is in the log,
 so making one decodes and encodes nothing. `queue.py` and `_fastapply.pyx` make the same records.
+
+An outcome names its message by number, and the envelope is in the earlier record of the acceptance. That record can
+expire, or be lost in a crash, while the message waits. So a *late* outcome comes with an `EnvelopeCopy`: its message is
+older than `LATE_MS`, or was queued before this node opened its database.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,7 +26,9 @@ REQUEUED: Final = "requeued"
 REMARKS: Final = (REPEATED, UNREPORTED, REQUEUED)
 """The events that do not change the state of a message. Only they can follow its end."""
 FATES: Final = 255
-"""The `op` of the record that follows all others of a command that has decided a `Fate`."""
+"""The `op` of the record that follows all others of a command that has decided a `Fate`, or has late outcomes."""
+LATE_MS: Final = 60_000  # nearly all mail has left by then, and pays for no copy
+COPIED_RECIPIENTS_MAX: Final = 50_000  # of one command; only the deletion of many large messages has more
 
 
 class Fate(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -35,6 +43,27 @@ class Fate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """For `kept`: the recipients that are open again. For `UNREPORTED`: those that have failed."""
 
 
+class EnvelopeCopy(msgspec.Struct, array_like=True, gc=False):
+    """What the queue had of a message's envelope when one command gave it a result, kept it or deleted it."""
+
+    number: int
+    sender: str
+    user: str
+    envelope_id: str
+    recipients: dict[int, str] = {}
+    """The addresses that the command concerned, by ordinal."""
+    deleted: tuple[int, ...] = ()
+    """For a deletion: the ordinals of the recipients that still waited."""
+
+
+def encode_copies(copies: Iterable[EnvelopeCopy]) -> bytes:
+    """Return `JournalRecord.copies`, without the copies beyond `COPIED_RECIPIENTS_MAX`."""
+    copies = list(copies)
+    totals = accumulate(len(copy.recipients) for copy in copies)
+    within = [copy for copy, total in zip(copies, totals, strict=True) if total <= COPIED_RECIPIENTS_MAX]
+    return msgspec.msgpack.encode(within) if within else b""
+
+
 class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One applied command, or a notification that one queued.
 
@@ -42,7 +71,7 @@ class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ACCEPT                             the command's; for a notification, one that is made for it
     OUTCOMES, HOLD_POISON              the command's
     HOLD, RELEASE, DELETE, FLUSH       an `OperatorHeader` with the messages that changed
-    FATES                              a list of `Fate`
+    FATES                              a list of `Fate`, which may be empty
     """
 
     op: int
@@ -58,6 +87,8 @@ class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """For OUTCOMES: the `EFFECT_` bits of each outcome; 0 if it was ignored. For DELETE: maybe `EXPIRED`."""
     cause: int = 0
     """For a notification: the number of the message that it is about."""
+    copies: bytes = b""
+    """For FATES: a list of `EnvelopeCopy`, or nothing. Release 0.5.0 ignores this field."""
 
 
 class JournalBatch(NamedTuple):

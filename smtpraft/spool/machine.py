@@ -37,7 +37,7 @@ from smtpraft.spool.database.vacuum import shrink
 from smtpraft.spool.database.verify import Verifier
 from smtpraft.spool.digest import KIND_COMMAND, KIND_NODE_DOWN, KIND_NODE_UP, KIND_RAISED, KIND_SKIPPED, RollingDigest
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer, forget_damaged
-from smtpraft.spool.history_journal import JournalBatch, JournalRecord
+from smtpraft.spool.history_journal import LATE_MS, JournalBatch, JournalRecord
 from smtpraft.spool.queue import Queue
 from smtpraft.spool.read_barrier import is_binding
 from smtpraft.spool.types import ORDINAL_BITS, Changes, Loss
@@ -116,6 +116,7 @@ class SpoolMachine:
         self._known: KnownFingerprints
         self._digest = RollingDigest(0, bytes(32), 0, bytes(32))
         self._applied_index = 0
+        self._opened_index = 0
         self._synced_index = 0
         self._synced_copies = 0  # the body copies of entries up to this index are synced
         self._copied = True  # False if the disk filled up during the last copy of bodies
@@ -143,6 +144,7 @@ class SpoolMachine:
                 self._verifier.verify_start(checks_total=not self.accepts_wrong_total)
                 needed = self._store.needed_from(meta.copied_index)
                 self._known = KnownFingerprints(self._store)
+                self._opened_index = meta.applied_index
                 self._restore()
                 self.reader.open(self._store.path)
                 self._checkpointer.open()
@@ -224,6 +226,7 @@ class SpoolMachine:
         self._digest = RollingDigest(meta.applied_index, meta.digest, meta.point_index, meta.point)
         counters = decode_counters(self._counters_json)
         self._queue = Queue(self._store, self.node_id, counters, meta.copied_index, self._known)
+        self._queue.opened_index = self._opened_index
         self.applied_fingerprints = (meta.applied_index, self._known)
         self.release_generation += 1
 
@@ -321,6 +324,7 @@ class SpoolMachine:
         ledger.remember_if_first = queue.remember_if_first
         queue.from_ledger = ledger.hand_over
         results: list[object] = []
+        may_be_late = self._spans_late_outcomes(items)  # the ledger copies no envelopes
 
         def apply_one(item: Item) -> object:
             now_ms = ledger.now_ms = max(ledger.now_ms, item.stamp)
@@ -340,13 +344,16 @@ class SpoolMachine:
                 ledger.ended = counters.ended
                 yield effect
 
+        def first_declined(run: Run, place: int, mine: list[tuple[int, int, object]]) -> int:
+            return place if may_be_late else ledger.apply(run, place, mine, record_others)
+
         for item in items:
             if not isinstance(item, Run):
                 results.append(apply_one(item))
                 continue
             mine: list[tuple[int, int, object]] = []
             place = 0
-            while (place := ledger.apply(item, place, mine, record_others)) < item.count:
+            while (place := first_declined(item, place, mine)) < item.count:
                 command, session, number = item.command(place)
                 result = apply_one(command)
                 if command.node == self.node_id:
@@ -359,6 +366,13 @@ class SpoolMachine:
         counters.accepted += ledger.accepted
         counters.delivered += ledger.delivered
         return results, ledger.digest, ledger.points, ledger.now_ms
+
+    def _spans_late_outcomes(self, items: Sequence[Item | Run]) -> bool:
+        """True if a message can be accepted in `items`, and have a late outcome in them too, as on catching up."""
+        if not items or items[-1].stamp - self._clock[0] <= LATE_MS:
+            return False
+        first = items[0].command(0)[0] if isinstance(items[0], Run) else items[0]  # a run has its last entry's stamp
+        return items[-1].stamp - first.stamp > LATE_MS
 
     def _apply_one(self, item: Item, now_ms: int) -> tuple[object, int, bytes]:
         """Apply one item. Return its result, and its kind and effect for the digest."""

@@ -75,7 +75,18 @@ from smtpraft.spool.database.fingerprints import Fingerprints, KnownFingerprints
 from smtpraft.spool.database.revisions import change_revisions
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
 from smtpraft.spool.ends import DISCARD_REPLY, End
-from smtpraft.spool.history_journal import EXPIRED, FATES, REPEATED, REQUEUED, UNREPORTED, Fate, JournalRecord
+from smtpraft.spool.history_journal import (
+    EXPIRED,
+    FATES,
+    LATE_MS,
+    REPEATED,
+    REQUEUED,
+    UNREPORTED,
+    EnvelopeCopy,
+    Fate,
+    JournalRecord,
+    encode_copies,
+)
 from smtpraft.spool.kept import KEPT_BYTES_MAX, KEPT_MESSAGES_MAX
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, QueuedMessage
@@ -151,8 +162,11 @@ class Queue:
         self._changes = ChangeSet()
         self.journal: list[JournalRecord] | None = None
         """If set, a record is appended for each command that changes a message."""
+        self.opened_index = 0
+        """The applied index when the database was opened. The history may lack the acceptances up to it."""
         self._notifications: list[JournalRecord] = []  # they follow the record of the command that queues them
         self._fates: dict[tuple[int, int, NodeId], list[Fate]] = {}  # by the index, time and node of their command
+        self._copies: dict[tuple[int, int, NodeId], dict[int, EnvelopeCopy]] = {}  # likewise, and by message
         self.from_ledger: Callable[[Iterable[int]], Iterable[QueuedMessage]] | None = None
         """Callback that takes message numbers, and hands over those of the messages that the compiled ledger has."""
 
@@ -265,16 +279,33 @@ class Queue:
         if item.level >= Feature.ENDS:  # an older release would misread the history
             self._note_fate(item, Fate(number, UNREPORTED, end.text, tuple(sorted(ordinals))))
 
+    def _is_late(self, message: QueuedMessage) -> bool:
+        """True if an outcome of `message` needs a copy of the envelope in the journal."""
+        is_old = self.now_ms - message.accepted_ms > LATE_MS or message.number >> ORDINAL_BITS <= self.opened_index
+        return is_old and self.journal is not None
+
+    def _copy_envelope(self, item: Command, message: QueuedMessage, ordinals: Iterable[int]) -> EnvelopeCopy:
+        """Add these recipients to the command's copy of the envelope, and return the copy."""
+        copies = self._copies.setdefault((item.index, self.now_ms, item.node), {})
+        if (copy := copies.get(message.number)) is None:
+            envelope_id = "" if message.dsn is None else message.dsn.envelope_id
+            copy = copies[message.number] = EnvelopeCopy(message.number, message.sender, message.auth, envelope_id)
+        for ordinal in ordinals:
+            copy.recipients[ordinal] = message.recipients[ordinal].address
+        return copy
+
     def complete_journal(self) -> None:
-        """Add the batch's fates to the journal. Each follows the record of its command, which the ledger may write."""
-        if self._fates:
-            assert self.journal is not None
-            self.journal += [
-                JournalRecord(FATES, index << ORDINAL_BITS | ORDINAL_MAX, at_ms, node, msgspec.msgpack.encode(fates))
-                for (index, at_ms, node), fates in self._fates.items()
-            ]
-            self.journal.sort(key=lambda record: record.number)
-            self._fates.clear()
+        """Add the batch's FATES records. Each follows the record of its command, which the ledger may write."""
+        if not (self._fates or self._copies):
+            return
+        assert self.journal is not None
+        for command in self._fates | self._copies:
+            index, at_ms, node = command
+            fates = msgspec.msgpack.encode(self._fates.pop(command, []))
+            copies = encode_copies(self._copies.pop(command, {}).values())
+            number = index << ORDINAL_BITS | ORDINAL_MAX
+            self.journal.append(JournalRecord(FATES, number, at_ms, node, fates, copies=copies))
+        self.journal.sort(key=lambda record: record.number)
 
     def _add(self, message: QueuedMessage) -> None:
         number = message.number
@@ -334,6 +365,8 @@ class Queue:
         ):
             return 0
         results = outcome.results
+        if self._is_late(message):
+            self._copy_envelope(item, message, [result.ordinal for result in results])
         alone = len(results) == len(message.recipients) == 1
         if alone and results[0].state == _DELIVERED and not outcome.bounce_bytes:
             return self._record_delivered(item, message, results[0])
@@ -470,6 +503,8 @@ class Queue:
             self.counters.note_loss("kept", message.loss(self.now_ms), is_routine=message.is_routine)
             if message.is_routine:
                 self._routine_from = min(self._routine_from, message.number)
+            if self._is_late(message):
+                self._copy_envelope(item, message, custody.unreported)
             self._change(message, message.keep(item.index, self.now_ms))
             self._note_fate(item, Fate(message.number, "kept", custody.reason, tuple(sorted(custody.unreported))))
         self.counters.add(message)
@@ -694,6 +729,9 @@ class Queue:
         number = message.number
         if how != DONE:
             self._allow_again(message)
+            if self._is_late(message):
+                waiting = tuple(each.ordinal for each in message.recipients if not each.state.final)
+                self._copy_envelope(item, message, waiting).deleted = waiting
         del self._messages[number]
         self._cached_recipients -= len(message.recipients)
         self._dirty.pop(number, None)

@@ -60,7 +60,7 @@ class OutcomeView(Struct, kw_only=True):
     time: Time
     what: Annotated[str, choices(*KINDS)]
     queue_id: Annotated[str, doc("The id in the `250` reply.")]
-    message_id: str | None = None
+    message_id: Annotated[str | None, doc("Also null if no node that answers has the record of the acceptance.")] = None
     envelope_id: Annotated[str | None, doc("ENVID (RFC 3461), as the client wrote it.")] = None
     sender: Annotated[str | None, doc("Empty for the null sender; null only if the envelope is gone.")] = None
     user: Annotated[str | None, doc("The login with which the message was sent.")] = None

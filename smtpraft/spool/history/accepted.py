@@ -70,7 +70,7 @@ def append_journal(archive: Archive, batch: JournalBatch) -> None:
             return
         records = [record for record in records if record.number > newest.last]
         span = span._replace(first=newest.last + 1, first_ms=newest.last_ms)
-    sizes = [len(record.header) for record in records]
+    sizes = [len(record.header) + len(record.copies) for record in records]
     archive.append([_block(part) for part in in_blocks(records, sizes)], span)
 
 

@@ -7,7 +7,8 @@ It has no state of its own. A node reads its history, and asks its peers for wha
     none has, and all answer              a gap, and the outcomes after it
 
 The envelope of an outcome is an earlier record, and is found by the same rule. It can have left all histories long
-before. So a silent node is not waited for if all others have dropped that time by the history's limits.
+before. So a silent node is not waited for if another has a copy of the envelope (see `history_journal`), or if all
+others have dropped that time by the history's limits.
 """
 
 from __future__ import annotations
@@ -18,12 +19,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from msgspec import Struct
-
 from smtpraft.cluster.base.queries import Answer, Query, Request
 from smtpraft.errors import NotReplicated, SmtpRaftError
 from smtpraft.spool.history.keeper import HistoryKeeper
-from smtpraft.spool.history.outcomes import OUTCOMES_MAX, OutcomeEvent, OutcomePart, OutcomeRange, Trails
+from smtpraft.spool.history.outcomes import OUTCOMES_MAX, OutcomeEvent, OutcomePart, OutcomeRange, Trails, TrailsRequest
 from smtpraft.spool.history.queries import ANSWER_BYTES_MAX, ASK_S
 from smtpraft.spool.history.search import NO_ANSWER, SearchNode, members_of
 from smtpraft.types import NodeId, node_order
@@ -31,14 +30,6 @@ from smtpraft.types import NodeId, node_order
 READ_INDEX_S: Final = 3.0  # longer than an election, and shorter than `ASK_S`
 TRAILS_PER_REQUEST: Final = 100
 _FOUNDING_ENTRIES: Final = 2  # they have no outcomes, and may have no time, so that every history drops them at once
-
-
-class TrailsRequest(Struct):
-    """The arguments of `read_trails`, and the index that the node must have applied."""
-
-    numbers: list[int]
-    deleted: list[int]
-    through: int
 
 
 OUTCOMES: Final = Query(
@@ -105,7 +96,8 @@ class OutcomeFeed:
             raise BeyondTheLog(f"the log ends at index {through}")
         if wanted.after == through:
             return FeedPage([], through, has_gap=False, has_more=False)
-        parts, silent = await self._collect(OUTCOMES, wanted, lambda part: part.first == wanted.after + 1)
+        silent: set[NodeId] = set()
+        parts = await self._collect(OUTCOMES, wanted, lambda part: part.first == wanted.after + 1, silent)
         part = min(parts, key=lambda part: part.first, default=OutcomePart(through + 1, through))
         is_oldest = after is None and part.first <= through and len(parts) > len(silent)
         has_gap = part.first > wanted.after + 1 and not is_oldest
@@ -115,7 +107,7 @@ class OutcomeFeed:
         lacking = [place for place, event in enumerate(events) if event.envelope is None]
         for at in range(0, len(lacking), TRAILS_PER_REQUEST):
             places = lacking[at : at + TRAILS_PER_REQUEST]
-            trails = await self._trails([events[place] for place in places], through)
+            trails = await self._trails([events[place] for place in places], through, silent)
             for place in places:
                 events[place] = trails.completed(events[place])
         return FeedPage(events, part.last, has_gap, part.last < through)
@@ -128,7 +120,7 @@ class OutcomeFeed:
                 self._confirmed = max(self._confirmed[0], began), max(self._confirmed[1], index)
         return self._confirmed[1]
 
-    async def _trails(self, events: Sequence[OutcomeEvent], through: int) -> Trails:
+    async def _trails(self, events: Sequence[OutcomeEvent], through: int, silent: set[NodeId]) -> Trails:
         trails = Trails()
 
         def add(answer: Trails) -> bool:
@@ -136,25 +128,31 @@ class OutcomeFeed:
             return all(map(trails.explains, events))
 
         numbers = sorted({event.number for event in events})
-        request = TrailsRequest(numbers, [event.number for event in events if event.is_deletion], through)
-        answers, silent = await self._collect(TRAILS, request, add)
+        deleted = [event.number for event in events if event.is_deletion]
+        request = TrailsRequest(numbers, deleted, through, [event.copy_key for event in events])
+        answers = await self._collect(TRAILS, request, add, silent)
         expired_below = min((answer.expired_below for answer in answers), default=0)
-        if silent and any(event.number >= expired_below and not trails.explains(event) for event in events):
+        lacking = [event for event in events if not (trails.explains(event) or event.copy_key in trails.copies)]
+        if silent and any(event.number >= expired_below for event in lacking):
             raise _unanswered(silent)
         return trails
 
     async def _collect(
-        self, query: Query[Request, Answer], request: Request, is_enough: Callable[[Answer], bool]
-    ) -> tuple[list[Answer], list[NodeId]]:
-        """Ask this node, then all others at once, until an answer `is_enough`. Also return who has failed to answer."""
+        self, query: Query[Request, Answer], request: Request, is_enough: Callable[[Answer], bool], silent: set[NodeId]
+    ) -> list[Answer]:
+        """Ask this node, then all others at once, until an answer `is_enough`.
+
+        A node that fails to answer is added to `silent`. Those are not asked, so a frozen node delays a page once.
+        """
         answers: list[Answer] = []
-        silent: list[NodeId] = []
 
         async def ask(node: NodeId) -> bool:
+            if node in silent:
+                return False
             try:
                 answers.append(await self._node.ask(node, query, request))
             except NO_ANSWER:
-                silent.append(node)
+                silent.add(node)
                 return False
             return is_enough(answers[-1])
 
@@ -170,7 +168,7 @@ class OutcomeFeed:
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
-        return answers, silent
+        return answers
 
     # Answering.
 
@@ -182,7 +180,7 @@ class OutcomeFeed:
     async def _own_trails(self, request: TrailsRequest) -> Trails:
         await self._wait_applied(request.through)
         async with self._turn:
-            return await asyncio.wrap_future(self._keeper.trails(request.numbers, request.deleted))
+            return await asyncio.wrap_future(self._keeper.trails(request))
 
     async def _wait_applied(self, index: int) -> None:
         """Catch up, or raise NotReplicated: what a lagging node is still to write must not count as a gap."""
@@ -190,7 +188,7 @@ class OutcomeFeed:
             await self._node.read_index(deadline_s=READ_INDEX_S)
 
 
-def _unanswered(nodes: Sequence[NodeId]) -> NotReplicated:
+def _unanswered(nodes: set[NodeId]) -> NotReplicated:
     names = ", ".join(sorted(nodes, key=node_order))
     return NotReplicated(
         f"no answer from {names}, which may have records that the other nodes lack. "

@@ -28,7 +28,7 @@ from smtpraft.cluster.network.rpc import Declined
 from smtpraft.config import HistorySettings
 from smtpraft.spool.history.accepted import append_journal, find_accepted, is_of_another_log, read_stories
 from smtpraft.spool.history.archive import NUMBER_MAX, Archive, Span
-from smtpraft.spool.history.outcomes import OutcomePart, OutcomeRange, Trails, read_outcomes, read_trails
+from smtpraft.spool.history.outcomes import OutcomePart, OutcomeRange, Trails, TrailsRequest, read_outcomes, read_trails
 from smtpraft.spool.history.refusals import RefusedMail, append_refusals, deleted_until_ms, find_refusals
 from smtpraft.spool.history.scanning import RECORD_BYTES, Position, Scan
 from smtpraft.spool.history.senders import TopSenders, top_senders
@@ -152,7 +152,8 @@ class HistoryKeeper:
 
     def add_journal(self, batch: JournalBatch) -> None:
         """Take the records of a batch that the queue has applied."""
-        size_bytes = sum([len(record.header) for record in batch.records]) + (len(batch.records) + 1) * _OBJECT_BYTES
+        size_bytes = sum([len(record.header) + len(record.copies) for record in batch.records])
+        size_bytes += (len(batch.records) + 1) * _OBJECT_BYTES
         with self._lock:
             if self._batches_bytes > PENDING_BYTES_MAX:
                 self._overflow_count += len(batch.records)
@@ -204,9 +205,9 @@ class HistoryKeeper:
             return _finished(OutcomePart(wanted.through + 1, wanted.through))
         return self._submit(lambda: read_outcomes(self._accepted, wanted))
 
-    def trails(self, numbers: Sequence[int], deleted: Sequence[int]) -> Future[Trails]:
+    def trails(self, request: TrailsRequest) -> Future[Trails]:
         """Collect what the outcomes of some messages refer to; see `read_trails`."""
-        return self._submit(lambda: self._trails(numbers, deleted)) if self.is_on else _finished(Trails())
+        return self._submit(lambda: self._trails(request)) if self.is_on else _finished(Trails())
 
     def _submit(self, query: Callable[[], _T]) -> Future[_T]:
         future: Future[_T] = Future()
@@ -366,9 +367,9 @@ class HistoryKeeper:
         is_whole = spans and self._is_current and damage_count == self.damage_count
         return NodeStories(stories, spans[-1].first if is_whole else NUMBER_MAX)
 
-    def _trails(self, numbers: Sequence[int], deleted: Sequence[int]) -> Trails:
+    def _trails(self, request: TrailsRequest) -> Trails:
         damage_count = self.damage_count
-        trails = read_trails(self._accepted, numbers, deleted)
+        trails = read_trails(self._accepted, request)
         trails.spans = self._accepted.spans[-SPANS_MAX:] if damage_count == self.damage_count else []
         trails.expired_below = self._accepted.expired_below(self._now_ms())
         return trails

@@ -7,17 +7,17 @@ A read returns all outcomes of an entry or none, and never passes over an entry 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from smtpraft.spool.commands import ACCEPT
 from smtpraft.spool.history.accepted import blocks_about, header_of, outcomes_of, records_of
 from smtpraft.spool.history.archive import Archive, Span, joined
 from smtpraft.spool.history.story import StoryEvent
-from smtpraft.spool.history_journal import JournalRecord
+from smtpraft.spool.history_journal import FATES, EnvelopeCopy, JournalRecord
 from smtpraft.spool.types import ORDINAL_BITS, ORDINAL_MAX
 
 KINDS: Final = ("delivered", "deferred", "failed", "expired", "kept", "deleted")
@@ -26,6 +26,8 @@ OUTCOMES_MAX: Final = 1000
 RECIPIENTS_MAX: Final = 20_000
 BLOCKS_MAX: Final = 256  # some tens of milliseconds, if they have no outcomes
 _DELETED_RECIPIENTS: Final = 20  # assumed for a deleted message, whose record names none
+
+_decode_copies: Final = msgpack.Decoder(list[EnvelopeCopy]).decode
 
 
 class OutcomeRange(Struct, frozen=True):
@@ -61,6 +63,17 @@ class OutcomeEvent(Struct, array_like=True, frozen=True, gc=False):
         """True if it is about the recipients that still waited, which only the message's earlier outcomes tell."""
         return self.result.what == "deleted"
 
+    @property
+    def copy_key(self) -> tuple[int, int]:
+        """The log index and the message's number, which together have at most one `EnvelopeCopy`."""
+        return self.result.index, self.number
+
+    def with_copy(self, copy: EnvelopeCopy) -> OutcomeEvent:
+        """Take the recipients from `copy`, and the rest of the envelope too if the event has none."""
+        recipients = [copy.recipients[each] for each in (copy.deleted if self.is_deletion else self.result.ordinals)]
+        envelope = self.envelope or OutcomeEnvelope("", copy.envelope_id, copy.sender, copy.user, [])
+        return replace(self, envelope=replace(envelope, recipients=recipients))
+
     def with_envelope(self, acceptance: bytes, finished: Iterable[int] = ()) -> OutcomeEvent:
         """Add the envelope in the header of an ACCEPT record. A deletion is not about the ordinals in `finished`."""
         header, ordinals = header_of(acceptance), self.result.ordinals
@@ -80,6 +93,17 @@ class OutcomePart(Struct):
     events: list[OutcomeEvent] = []
 
 
+class TrailsRequest(Struct):
+    """Asks for the past of the messages `numbers`, once the node has applied the log up to the index `through`."""
+
+    numbers: list[int]
+    deleted: list[int]
+    """The messages whose final results are needed."""
+    through: int
+    copy_keys: list[tuple[int, int]] = []
+    """The wanted copies of envelopes. Release 0.5.0 ignores this, and has none."""
+
+
 class Trails(Struct):
     """What one or more nodes have of the past of some messages."""
 
@@ -90,28 +114,35 @@ class Trails(Struct):
     spans: list[Span] = []
     expired_below: int = 0
     """The records below this number are missing because of the history's limits, and not by accident."""
+    copies: dict[tuple[int, int], EnvelopeCopy] = {}
+    """By `OutcomeEvent.copy_key`. Only late outcomes have one."""
 
     def add(self, other: Trails) -> None:
         """Add the records that another node has."""
         self.acceptances |= other.acceptances
+        self.copies |= other.copies
         for number, turns in other.turns.items():
             self.turns.setdefault(number, set()).update(turns)
         self.spans = joined([*self.spans, *other.spans])
 
     def explains(self, event: OutcomeEvent) -> bool:
         """True if no other node can add anything to the envelope of `event`."""
+        if event.number not in self.acceptances:
+            return False
+        if not event.is_deletion or event.copy_key in self.copies:
+            return True
         end = event.result.index << ORDINAL_BITS
-        is_whole = not event.is_deletion or any(span.first <= event.number and end <= span.last for span in self.spans)
-        return is_whole and event.number in self.acceptances
+        return any(span.first <= event.number and end <= span.last for span in self.spans)
 
     def completed(self, event: OutcomeEvent) -> OutcomeEvent:
         """Return `event` with its envelope, if that is known."""
-        if (acceptance := self.acceptances.get(event.number)) is None:
-            return event
-        results: Counter[int] = Counter()
-        for _, ordinal, change in self.turns.get(event.number, ()):
-            results[ordinal] += change
-        return event.with_envelope(acceptance, +results)
+        if (acceptance := self.acceptances.get(event.number)) is not None:
+            results: Counter[int] = Counter()
+            for _, ordinal, change in self.turns.get(event.number, ()):
+                results[ordinal] += change
+            event = event.with_envelope(acceptance, +results)
+        copy = self.copies.get(event.copy_key)
+        return event if copy is None else event.with_copy(copy)
 
 
 def read_outcomes(archive: Archive, wanted: OutcomeRange) -> OutcomePart:
@@ -158,26 +189,36 @@ def _add_envelopes(archive: Archive, events: list[OutcomeEvent]) -> None:
     for place, event in enumerate(events):
         if not event.is_deletion:
             places.setdefault(event.number, []).append(place)
-    for record in _acceptances(archive, places.keys()):
+    for record in _records(archive, ACCEPT, places.keys()):
         for place in places[record.number]:
             events[place] = events[place].with_envelope(record.header)
 
 
-def _acceptances(archive: Archive, numbers: Iterable[int]) -> Iterator[JournalRecord]:
-    """Yield the ACCEPT records of those of `numbers` that the archive has. Each block is decoded once."""
+def _records(archive: Archive, op: int, numbers: Iterable[int]) -> Iterator[JournalRecord]:
+    """Yield the records with this `op` and one of `numbers` that the archive has. Each block is decoded once."""
     last, records = -1, dict[int, JournalRecord]()
     for number in sorted(numbers):
         if number > last and (block := archive.block_with(number)) is not None:
-            last, records = block.last, {each.number: each for each in records_of(block) if each.op == ACCEPT}
+            last, records = block.last, {each.number: each for each in records_of(block) if each.op == op}
         if number in records:
             yield records[number]
 
 
-def read_trails(archive: Archive, numbers: Sequence[int], deleted: Sequence[int]) -> Trails:
-    """Return the acceptances of the messages `numbers`, and the final results of those of them that are `deleted`."""
-    trails = Trails({record.number: record.header for record in _acceptances(archive, numbers)})
-    trails.turns = {number: set() for number in deleted}
-    for block in blocks_about(archive, deleted):
+def _read_copies(archive: Archive, keys: set[tuple[int, int]]) -> dict[tuple[int, int], EnvelopeCopy]:
+    found = {}
+    for record in _records(archive, FATES, {index << ORDINAL_BITS | ORDINAL_MAX for index, _ in keys}):
+        for copy in _decode_copies(record.copies) if record.copies else ():
+            if (key := (record.number >> ORDINAL_BITS, copy.number)) in keys:
+                found[key] = copy
+    return found
+
+
+def read_trails(archive: Archive, request: TrailsRequest) -> Trails:
+    """Return the acceptances, the copies of envelopes and the final results that `request` asks for."""
+    trails = Trails({record.number: record.header for record in _records(archive, ACCEPT, request.numbers)})
+    trails.copies = _read_copies(archive, set(request.copy_keys))
+    trails.turns = {number: set() for number in request.deleted}
+    for block in blocks_about(archive, request.deleted):
         for number, result in (outcome for record in records_of(block) for outcome in outcomes_of(record)):
             if number in trails.turns and result.what != "deferred":
                 change = -1 if result.what == "kept" else 1

@@ -26,7 +26,7 @@ from smtpraft.cluster.state.members import Member, encode_found
 from smtpraft.spool import commands, queue
 from smtpraft.spool import machine as spool_machine
 from smtpraft.spool.database import fingerprints
-from smtpraft.spool.history_journal import JournalBatch
+from smtpraft.spool.history_journal import LATE_MS, JournalBatch
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import (
@@ -373,6 +373,17 @@ def test_a_delivery_of_an_older_message_leaves_the_others_in_the_ledger(
     node.apply(writer.blocks[-3:])
     assert node.machine.counts()["ended"] == 4
     assert tables(node.path) == tables(writer.member.path)
+
+
+def test_a_late_delivery_in_the_batch_of_its_acceptance_has_its_envelope_copied(tmp_path: Path) -> None:
+    writer = Writer(str(tmp_path / "alone.db"), 0)
+    writer.accept(A, FULL)
+    writer.stamp += 2 * LATE_MS
+    writer.deliver(1, ["250 ok"])
+    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    node.apply(writer.blocks[:-2])
+    node.apply(writer.blocks[-2:])
+    assert FULL.sender.encode() in node.journals[-1].records[-1].copies
 
 
 def _never(item: object) -> None:

@@ -13,7 +13,7 @@ from smtpraft.cluster.base.level import LEVEL
 from smtpraft.features import Feature
 from smtpraft.spool import commands, quarantine
 from smtpraft.spool.client import SpoolClient, SubmissionCall, encode_message
-from smtpraft.spool.history_journal import EXPIRED, JournalBatch
+from smtpraft.spool.history_journal import EXPIRED, FATES, JournalBatch
 from smtpraft.spool.types import CHUNK_BYTES, Changes, DsnRequest, MessageId, MessageInfo, deferred, number_of
 from tests.rig.parts.spool import ENVELOPE, TWO, A, AppliedSpool, B, Single
 from tests.rig.waiting import until
@@ -100,7 +100,8 @@ async def test_a_quarantine_expires_at_its_owner_and_no_other_hold_does(bench: A
     batches: list[JournalBatch] = []
     bench.machine.on_journal = batches.append
     assert await client.expire_quarantined(DAY_S * 1000) == 1
-    assert [(each.op, each.effects) for batch in batches for each in batch.records] == [(commands.DELETE, EXPIRED)]
+    records = [(each.op, each.effects) for batch in batches for each in batch.records]
+    assert records == [(commands.DELETE, EXPIRED), (FATES, b"")]
     assert [info.id for info in bench.queue()] == [others, released, held, young]
     assert (bench.machine.reader.ended(number_of(old)).how, bench.machine.counts()["bounces"]) == ("deleted", 0)
 

@@ -40,10 +40,13 @@ class Member(QueryMember):
         self.is_stuck = False
         """True if it applies nothing, and reaches no majority."""
         self.directory = cluster.directory / f"history-{name}"
-        self.machine = SpoolMachine(str(cluster.directory / f"{name}.db"), name, background=False)
+        self.open()
+        self.start()
+
+    def open(self) -> None:
+        self.machine = SpoolMachine(str(self.cluster.directory / f"{self.name}.db"), self.name, background=False)
         self.machine.open()
         self.client = SpoolClient(self, self.machine)  # type: ignore[arg-type]
-        self.start()
 
     def start(self, limits: DiskLimits = ROOMY, **settings: int) -> None:
         journal = self.cluster.journal

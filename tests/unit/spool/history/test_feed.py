@@ -11,11 +11,12 @@ import apsw
 import pytest
 
 from smtpraft.errors import NotReplicated
-from smtpraft.spool import commands
-from smtpraft.spool.history import outcomes, scanning
+from smtpraft.spool import commands, history_journal
+from smtpraft.spool.history import feed, outcomes, scanning
 from smtpraft.spool.history.archive import Archive, StoredBlock
 from smtpraft.spool.history.feed import BeyondTheLog
 from smtpraft.spool.history.outcomes import OutcomeEvent
+from smtpraft.spool.history_journal import LATE_MS
 from smtpraft.spool.types import (
     DsnRequest,
     MessageId,
@@ -190,9 +191,12 @@ async def test_a_history_that_is_off_or_closed_is_read_from_a_peer(cluster: Clus
     assert await follow(cluster.a) == await follow(cluster.a, after=None) == [GAP]
 
 
+@pytest.mark.parametrize("has_copies", [False, True])
 async def test_old_records_are_a_gap_only_for_a_cursor_and_no_dead_node_is_asked_for_old_envelopes(
-    cluster: Cluster,
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, has_copies: bool
 ) -> None:
+    if not has_copies:  # as in the history that release 0.5.0 wrote
+        monkeypatch.setattr(history_journal, "COPIED_RECIPIENTS_MAX", 0)
     message = cluster.accept("bob@example.net")
     deliveries = []
     for _ in range(8):
@@ -201,7 +205,7 @@ async def test_old_records_are_a_gap_only_for_a_cursor_and_no_dead_node_is_asked
         deliveries.append(deliver(cluster))
     after = len(cluster.journal.items)
     report(cluster, outcome(message, "expired"))
-    rest = [*deliveries[1:], (message, "expired", None)]
+    rest = [*deliveries[1:], (message, "expired", ["bob@example.net"] if has_copies else None)]
     assert await follow(cluster.a) == [GAP, *rest]
     assert await follow(cluster.a, after=None) == rest
     cluster.network.down.add(B)
@@ -209,6 +213,82 @@ async def test_old_records_are_a_gap_only_for_a_cursor_and_no_dead_node_is_asked
     cluster.journal.stamp += 12 * 3600 * 1000
     cluster.a.restart()
     assert await follow(cluster.a, after=after) == rest[-1:]
+
+
+def make_late(cluster: Cluster, why: str) -> None:
+    if why == "old":
+        cluster.journal.stamp += LATE_MS
+    else:
+        for member in cluster.members.values():
+            member.machine.close()
+            member.open()
+            member.restart()
+
+
+@pytest.mark.parametrize("op", [commands.DELETE, commands.EXPIRE_KEPT])
+@pytest.mark.parametrize("why", ["old", "restarted"])
+async def test_a_late_outcome_has_its_envelope_without_the_acceptance_and_without_a_peer(
+    cluster: Cluster, why: str, op: int
+) -> None:
+    with missed_by(cluster.a, cluster.b):
+        message = cluster.accept("a@x", "b@x", "c@x", auth="shop@example.org", dsn=DsnRequest("", "order-1"))
+    make_late(cluster, why)
+    after = len(cluster.journal.items)
+    report(cluster, outcome(message, "delivered", "deferred", "deferred"))
+    report(cluster, outcome(message, "", "failed", attempt=2, is_own=True))
+    report(cluster, outcome(message, "", "", "delivered", attempt=2))
+    cluster.do(commands.encode_operator(op, [number_of(message)]))
+    page = await cluster.b.feed.read(after)
+    assert [brief(event)[1:] for event in page.events] == [
+        ("delivered", ["a@x"]),
+        ("deferred", ["b@x", "c@x"]),
+        ("failed", ["b@x"]),
+        ("delivered", ["c@x"]),
+        ("kept", ["b@x"]),
+        ("deleted", ["b@x"]),
+    ]
+    assert page.events[0].envelope == outcomes.OutcomeEnvelope(
+        "", "order-1", "ann@example.org", "shop@example.org", ["a@x"]
+    )
+    cluster.network.down.add(B)
+    assert await cluster.a.feed.read(after) == page
+
+
+async def test_a_late_outcome_prefers_the_acceptance_and_asks_a_silent_peer_once_for_a_page(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed, "TRAILS_PER_REQUEST", 1)
+    with missed_by(cluster.a):
+        messages = [cluster.accept("a@x") for _ in range(3)]
+    make_late(cluster, "old")
+    after = len(cluster.journal.items)
+    report(cluster, *(outcome(message, "failed") for message in messages))
+
+    async def message_ids() -> list[str | None]:
+        return [event.envelope and event.envelope.message_id for event in (await cluster.a.feed.read(after)).events]
+
+    assert await message_ids() == ["<2@Example.org>", "<3@Example.org>", "<4@Example.org>"]
+    cluster.network.silent.add(B)
+    cluster.network.queries.clear()
+    assert await message_ids() == ["", "", ""]
+    assert cluster.network.queries["history-trails"] == 1
+
+
+async def test_only_late_outcomes_are_copied_and_only_up_to_a_limit(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history_journal, "COPIED_RECIPIENTS_MAX", 3)
+    with missed_by(cluster.a, cluster.b):
+        early, first, second = (cluster.accept("a@x", "b@x") for _ in range(3))
+    after = len(cluster.journal.items)
+    report(cluster, outcome(early, "delivered", "delivered"))
+    make_late(cluster, "old")
+    cluster.do(commands.encode_operator(commands.DELETE, [number_of(first), number_of(second)]))
+    assert await follow(cluster.a, after=after) == [
+        (early, "delivered", None),
+        (first, "deleted", ["a@x", "b@x"]),
+        (second, "deleted", None),
+    ]
 
 
 async def test_a_damaged_block_is_never_passed_over_in_silence(
