@@ -227,6 +227,7 @@ class ImportHandlers(Handlers):
 
     async def _prepare(self, body: ImportRowsRequest) -> None:
         if body.table.startswith("list:"):
+            await self._lists.wait_supported(body.table.removeprefix("list:"))
             return
         if body.expire_s:
             raise ApiError(400, "only the entries of lists expire: leave out expire_s")

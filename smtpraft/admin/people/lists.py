@@ -15,7 +15,7 @@ from smtpraft.admin.people.handlers import ChangeView, PeopleQuery, SortedNames,
 from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, Time, doc
-from smtpraft.policy.rules.listindex import ALLOW, BLOCK, check_name, is_network, key_of
+from smtpraft.policy.rules.listindex import ALLOW, BLOCK, BLOCK_FROM, check_name, is_network, key_of
 from smtpraft.policy.rules.lists import Lists
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX
@@ -23,6 +23,7 @@ from smtpraft.spool.records import BATCH_RECORDS_MAX
 log = logging.getLogger("smtpraft.admin.people")
 
 EXPIRE_S_MAX: Final = 3650 * 86_400
+BLOCKING: Final = (BLOCK, BLOCK_FROM)
 
 ListName = Annotated[str, Meta(examples=["block"]), FieldRule("send $name, the name of a list", after=check_name)]
 ExpireSeconds = Annotated[
@@ -121,7 +122,7 @@ class ListHandlers(Handlers):
 
     @get("/v1/lists", AccessRole.OPERATE)
     async def list_lists(self, query: ReadQuery) -> AllListsView:
-        """Name all lists. `block` and `allow` always exist."""
+        """Name all lists. `block`, `block:from` and `allow` always exist."""
         if query.is_linearizable:
             await self._records.catch_up()
         index = self._index
@@ -156,18 +157,18 @@ class ListHandlers(Handlers):
                 log.info("list entries deleted name=%s count=%d", body.name, len(entries))
             else:
                 raise ApiError(400, 'send either entries or "all": true')
-        return await self._changed(body.name, entries, warns_of_block=body.name == BLOCK)
+        return await self._changed(body.name, entries, warns_of_block=body.name in BLOCKING)
 
     async def _changed(self, name: str, entries: list[str], *, warns_of_block: bool) -> ChangedListView:
-        blocked = filter(self._is_blocked, entries if warns_of_block else ())
-        warnings = [f"{entry} is still blocked: see `smtpraft list show block`" for entry in blocked]
+        warnings = [text for entry in entries for text in self._block_warnings(entry)] if warns_of_block else []
         warnings += unconfirmed(await self._catch_up_all())
         return ChangedListView(name, entries, self._index.size(name), warnings=warnings or UNSET)
 
-    def _is_blocked(self, entry: str) -> bool:
+    def _block_warnings(self, entry: str) -> list[str]:
         index = self._index
         find = index.of_client if is_network(entry) else index.of_address if "@" in entry else index.of_domain
-        return BLOCK in index.of_pattern(entry) + find(entry)
+        holders = index.of_pattern(entry) + find(entry)
+        return [f"{entry} is still blocked: see `smtpraft list show {name}`" for name in BLOCKING if name in holders]
 
     def _page(self, query: ListEntriesQuery, keys: Sequence[str]) -> ListPageView:
         prefix, match = key_of(query.name, ""), query.match.lower()

@@ -11,7 +11,7 @@ from smtpraft.cli.parser.options import age_s, slow_remote
 from smtpraft.cli.parser.people import add_source_options
 
 _ENTRY: Final = "ann@example.net, @example.net, .example.net for its subdomains, 192.0.2.1 or 192.0.2.0/24"
-_NAME: Final = "block, allow, or a name that rules use as list:NAME"
+_NAME: Final = "block, block:from, allow, or a name that rules use as list:NAME"
 
 
 def list(commands: Commands) -> None:  # noqa: A001 - a declaration has the name of its command
@@ -72,10 +72,22 @@ def block(commands: Commands) -> None:
         "cli.people.lists:add",
         "refuse mail from a sender, a domain or a network",
         slow_remote(15.0),
-        details="Users and relay networks are not affected. To undo it: `smtpraft list delete block ENTRY`.",
-        examples=["smtpraft block @spam.example", "smtpraft block 192.0.2.0/24 --expire 7d --comment flood"],
+        details="Users and relay networks are not affected. To undo it: `smtpraft list delete block ENTRY`, or after "
+        "--from, `smtpraft list delete block:from ENTRY`.",
+        examples=[
+            "smtpraft block @spam.example",
+            "smtpraft block --from offers@shop.example",
+            "smtpraft block 192.0.2.0/24 --expire 7d --comment flood",
+        ],
     )
-    parser.set_defaults(name="block")
+    parser.add_argument(
+        "--from",
+        dest="name",
+        action="store_const",
+        const="block:from",
+        default="block",
+        help="match the address in the From: field, not the envelope sender",
+    )
     _add_entries(parser, "+")
 
 

@@ -16,14 +16,19 @@ from smtpraft.admin.client.output import show, show_rows
 from smtpraft.admin.client.textfile import check_counts
 from smtpraft.cli.people.commands import change, listed, warn, when
 from smtpraft.cli.people.sources import NAMED_MAX, Import, InputRow, print_left_out, read_input
-from smtpraft.policy.rules.listindex import ALLOW, BLOCK, canonical_entry, is_network
+from smtpraft.policy.rules.listindex import ALLOW, BLOCK, BLOCK_FROM, canonical_entry, is_network
 from smtpraft.policy.rules.lists import COMMENT_CHARS_MAX, ENTRIES_MAX
 
 _EFFECTS: Final = {
     BLOCK: "Strangers' mail from {} is refused",
+    BLOCK_FROM: "Strangers' mail with {} in From: is refused",
     ALLOW: "Mail from {} skips the greylist and DNS block lists",
 }
-_CONTRARY_ACTIONS: Final = {BLOCK: ("OK", "PERMIT", "DUNNO"), ALLOW: ("REJECT", "DISCARD", "DEFER", "HOLD", "DUNNO")}
+_CONTRARY_ACTIONS: Final = {
+    BLOCK: ("OK", "PERMIT", "DUNNO"),
+    BLOCK_FROM: ("OK", "PERMIT", "DUNNO"),
+    ALLOW: ("REJECT", "DISCARD", "DEFER", "HOLD", "DUNNO"),
+}
 """Words of Postfix's access(5), whose tables look like lists with comments."""
 _SECOND_ENTRY: Final = re.compile(r"[^\s#;@]*+@|[0-9]++(?:\.[0-9]++){3}")
 _RANGE: Final = re.compile(r"- ?(?:[0-9]++\.[0-9]++\.[0-9]++\.|[0-9a-fA-F]{4}:)")
@@ -37,6 +42,7 @@ _LOCAL_NAME: Final = re.compile(r"[^.@]*+|localhost\..*|.*\.localdomain|[0-9.]++
 def add(client: ApiClient, arguments: Namespace) -> int:
     """Add entries to a list."""
     name = arguments.name
+    _check_release(client, name)
     body: Json = {"entries": list(arguments.entries), "comment": arguments.comment, "expire_s": arguments.expire}
     facts = change(client, "/v1/lists/add", {"name": name, **body}, "lists")
     text = _size(facts)
@@ -51,6 +57,7 @@ def delete(client: ApiClient, arguments: Namespace) -> int:
     name = arguments.name
     if bool(arguments.entries) == arguments.all:
         raise CommandError(Exit.USAGE, "name either the entries to delete, or --all for the whole list")
+    _check_release(client, name)
     body: Json = {"all": True} if arguments.all else {"entries": list(arguments.entries)}
     facts = change(client, "/v1/lists/delete", {"name": name, **body}, "lists")
     if not arguments.all:
@@ -69,6 +76,7 @@ def show_list(client: ApiClient, arguments: Namespace) -> int:
         sizes = [(one["name"], f"{one['size']}{'' if one['is_complete'] else ' (incomplete)'}") for one in found]
         show_rows(arguments.write_out, {"lists": found}, ("LIST", "ENTRIES"), sizes)
     else:
+        _check_release(client, arguments.name)
         found, status = listed(client, "/v1/lists/entries", "entries", arguments.text, name=arguments.name)
         rows = [
             (one["entry"], when(one["added"]), when(one["expires"]), one["source"] or "-", one["comment"] or "-")
@@ -87,6 +95,7 @@ def import_entries(client: ApiClient, arguments: Namespace) -> int:
         remedy = "to delete those of its source, add --force" if arguments.replace else "`list add` makes an empty list"
         remedy = "correct the lines above" if left_out else remedy
         raise CommandError(Exit.DATA, f"the input has no entries, so nothing was changed; {remedy}")
+    _check_release(client, arguments.name)
     work = Import(client, arguments, f"list:{arguments.name}", rows, left_out)
     stored = work.stored()
     known: Any = {one["name"]: one for one in listed(client, "/v1/lists", "lists")[0]}.get(arguments.name, {})
@@ -106,7 +115,7 @@ def read_entries(text: str, name: str) -> tuple[list[InputRow], list[str], list[
     left_out: list[str] = []
     doubts = []
     lines = text.split("\n")
-    is_hosts_file = name == BLOCK or _is_hosts_file(lines)
+    is_hosts_file = name in (BLOCK, BLOCK_FROM) or _is_hosts_file(lines)
     for number, line in enumerate(lines, 1):
         check_counts(len(rows), len(left_out), ENTRIES_MAX, _ENTRIES)
         words = re.sub(r"^(\s*+[^\s;]++);", r"\1 ;", line).split()
@@ -205,6 +214,16 @@ def _check_room(client: ApiClient, arguments: Namespace, size: int, wanted: set[
         after = len((present | wanted) - gone)
     if after > ENTRIES_MAX:
         raise CommandError(Exit.DATA, f"the list would have {after} entries, and {ENTRIES_MAX} fit: use a second list")
+
+
+def _check_release(client: ApiClient, name: str) -> None:
+    """Raise CommandError if the node is too old for `block:from`. It would only say that the name is invalid."""
+    if name != BLOCK_FROM:
+        return
+    answer = client.request("GET", "/v1/lists?linearizable=0")
+    if answer.status == 200 and all(one["name"] != name for one in answer.result()["lists"]):
+        text = f"{answer.endpoint} runs an older release, without the list {name}: upgrade all nodes"
+        raise CommandError(Exit.TEMPFAIL, text)
 
 
 def _size(facts: Json) -> str:

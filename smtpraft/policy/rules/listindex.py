@@ -16,7 +16,8 @@ import re
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, Self
+from typing import Final, Protocol, Self
+from weakref import WeakSet
 
 from smtpraft.protocols.mail.mailbox import (
     DOMAIN_CHARS_MAX,
@@ -30,7 +31,9 @@ from smtpraft.protocols.mail.mailbox import (
 
 BLOCK: Final = "block"
 ALLOW: Final = "allow"
-BUILT_IN: Final = (ALLOW, BLOCK)
+BLOCK_FROM: Final = "block:from"
+"""Blocks by the `From:` field. No other list's name has a colon, so no list of an operator can have this effect."""
+BUILT_IN: Final = (ALLOW, BLOCK, BLOCK_FROM)
 ENTRY_BYTES_MAX: Final = 512
 
 ListChange = tuple[str, bool]
@@ -42,6 +45,13 @@ _IPV4_IN_IPV6: Final = 0xFFFF << 32  # RFC 4291 §2.5.5.2
 _FORMS: Final = "write ann@example.org, @example.org, .example.org for its subdomains, 192.0.2.1 or 192.0.2.0/24"
 
 
+class ListWatcher(Protocol):
+    """An object that depends on the lists, and may live shorter than they do."""
+
+    def lists_changed(self) -> None:
+        """Called after each change."""
+
+
 class ListIndex:
     """All lists. Each look-up returns the names of those that match; a name may repeat."""
 
@@ -50,7 +60,7 @@ class ListIndex:
         self._sizes: Counter[str] = Counter()
         self._holders: dict[str, tuple[str, ...]] = {}
         self._networks: dict[tuple[int, int], dict[int, tuple[str, ...]]] = {}  # (bits, host bits) -> prefix -> names
-        self._subscribers: list[Callable[[], None]] = []
+        self._watchers: WeakSet[ListWatcher] = WeakSet()
         self._followers: list[Callable[[Sequence[ListChange]], None]] = []
         self.version = 0
         """Rises with each change."""
@@ -109,9 +119,9 @@ class ListIndex:
                 found += prefixes.get(number >> host_bits, ())
         return found
 
-    def subscribe(self, changed: Callable[[], None]) -> None:
-        """Call `changed` after each change."""
-        self._subscribers.append(changed)
+    def watch(self, watcher: ListWatcher) -> None:
+        """Tell `watcher` of each change, for as long as something else refers to it."""
+        self._watchers.add(watcher)
 
     def follow(self, changed: Callable[[Sequence[ListChange]], None]) -> None:
         """Call `changed` with the changes themselves, to keep a copy current."""
@@ -130,8 +140,8 @@ class ListIndex:
         self.version += 1
         for follower in self._followers:
             follower(changes)
-        for changed in self._subscribers:
-            changed()
+        for watcher in self._watchers:
+            watcher.lists_changed()
 
     def slices(self, count: int) -> Iterator[list[ListChange]]:
         """Yield the changes that fill an empty index, for `count` entries at a time.
@@ -184,7 +194,7 @@ def is_network(entry: str) -> bool:
 
 def check_name(name: str) -> str:
     """Return `name`, or raise ValueError if no list can have it."""
-    if not _NAME.fullmatch(name):
+    if name != BLOCK_FROM and not _NAME.fullmatch(name):
         raise ValueError(f"{name[:80]!a} is not the name of a list: use up to 64 small letters, digits, -, _ and .")
     return name
 

@@ -23,7 +23,8 @@ from typing import Final
 import msgspec
 
 from smtpraft.errors import SmtpRaftError
-from smtpraft.policy.rules.listindex import ListIndex, canonical_entry, check_name, key_of
+from smtpraft.features import Feature
+from smtpraft.policy.rules.listindex import BLOCK_FROM, ListIndex, canonical_entry, check_name, is_network, key_of
 from smtpraft.spool.importing import Build, SourceRow
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX, Space
@@ -86,14 +87,20 @@ class Lists:
         if not (self.index.exists(name) or self.index.size(name)):
             raise NotListed(f"there is no list {name}: `smtpraft list show` names all")
 
+    async def wait_supported(self, name: str) -> None:
+        """Raise LevelTooLow if a node of an older release would ignore this list."""
+        if name == BLOCK_FROM:
+            await self._records.wait_level(Feature.AUTHORS)
+
     def table(self, name: str, expire_s: int = 0) -> ListTable:
         """Return a list as the target of an import, whose entries expire after `expire_s` unless that is 0."""
         return ListTable(check_name(name), self._now_ms(), expire_s)
 
     async def add(self, name: str, texts: Sequence[str], comment: str = "", expire_s: int = 0) -> list[str]:
         """Create a list if it is missing, and add or overwrite entries. Return their canonical forms."""
-        entries = await asyncio.to_thread(_canonical, texts)
+        entries = await asyncio.to_thread(_canonical, name, texts)
         await self._records.catch_up()
+        await self.wait_supported(name)
         value = self.table(name, expire_s).record(comment)
         values: dict[str, bytes | None] = {key_of(name, entry): value for entry in entries}
         new_count = sum(key not in self._known for key in values)
@@ -106,7 +113,7 @@ class Lists:
 
     async def delete(self, name: str, texts: Sequence[str]) -> list[str]:
         """Delete all of these entries or none. Return their canonical forms."""
-        entries = await asyncio.to_thread(_canonical, texts)
+        entries = await asyncio.to_thread(_canonical, name, texts)
         await self._records.catch_up()
         self.check_exists(name)
         for entry in entries:
@@ -116,7 +123,7 @@ class Lists:
         return entries
 
     async def delete_list(self, name: str) -> int:
-        """Delete a list, and return the number of entries that it had. `block` and `allow` are only emptied."""
+        """Delete a list, and return the number of entries that it had. A built-in list is only emptied."""
         await self._records.catch_up()
         self.check_exists(name)
         await self._records.write_batch(Space.LISTS, {name: None}, if_unchanged=False)
@@ -173,11 +180,12 @@ class ListTable:
 
     def __init__(self, name: str, now_ms: int, expire_s: int) -> None:
         self.prefix = key_of(name, "")
+        self._name = name
         self._now_ms = now_ms
         self._expires_ms = expire_s and now_ms + expire_s * 1000
 
     def canonical(self, name: str) -> str:
-        return canonical_entry(name)
+        return _entry_of(self._name, name)
 
     def source_of(self, value: bytes) -> str:
         return _decode(value).source
@@ -196,8 +204,16 @@ class ListTable:
         return _encode(Entry(_decode(before).added_ms if before else self._now_ms, comment, self._expires_ms, source))
 
 
-def _canonical(texts: Sequence[str]) -> list[str]:
+def _canonical(name: str, texts: Sequence[str]) -> list[str]:
     try:
-        return list(dict.fromkeys(map(canonical_entry, texts)))
+        return list(dict.fromkeys(_entry_of(name, text) for text in texts))
     except ValueError as error:
         raise ListError(str(error)) from None
+
+
+def _entry_of(name: str, text: str) -> str:
+    """Return `text` as a canonical entry of the list `name`. Raises ValueError."""
+    entry = canonical_entry(text)
+    if name == BLOCK_FROM and is_network(entry):
+        raise ValueError(f"{name} takes addresses and domains; to block a client, run `smtpraft block {entry}`")
+    return entry

@@ -28,7 +28,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final, NamedTuple
 
 from smtpraft.policy.rules.expressions import Expression
-from smtpraft.policy.rules.listindex import canonical_entry, check_name, is_network
+from smtpraft.policy.rules.listindex import BLOCK_FROM, canonical_entry, check_name, is_network
 from smtpraft.protocols.mail.header import NAME
 from smtpraft.protocols.mail.mailbox import (
     DOMAIN_CHARS_MAX,
@@ -163,6 +163,8 @@ def _expression(text: str, *, is_for_header: bool) -> Expression:
 
 def _or_list_or_expression(plain: Callable[[str], Pattern]) -> Callable[[str], Pattern]:
     def parse(text: str) -> Pattern:
+        if text == f"list:{BLOCK_FROM}":
+            raise ValueError(f"the list {BLOCK_FROM} acts without a rule, and no rule can use it")
         if text.startswith("list:"):
             return ListPattern(check_name(text.removeprefix("list:")))
         return _expression(text, is_for_header=False) if text.startswith("/") else plain(text)

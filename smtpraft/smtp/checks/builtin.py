@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from smtpraft.smtp.checks.authors import WrittenHeader
+from smtpraft.smtp.checks.blocked_authors import BlockedAuthors
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
 from smtpraft.smtp.checks.idempotency import RepeatKey
 from smtpraft.smtp.checks.limits import Greylist, RecipientLimit, RuleLimit
@@ -143,6 +144,7 @@ class LateSenderCheck(SenderCheck):
 CHECKS: Final[list[type[SmtpCheck]]] = [
     RepeatKey,
     HopLimit,
+    BlockedAuthors,
     DiskSpace,
     LoginCheck,
     SenderCheck,

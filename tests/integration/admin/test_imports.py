@@ -87,11 +87,29 @@ async def test_a_list_follows_its_file_and_keeps_what_was_added_by_hand(shell: S
     await shell.run("list delete block", status=Exit.USAGE)
     await shell.run("list show other", status=Exit.NO_SUCH)
     states: list[tuple[int, bool]] = []
-    index.subscribe(lambda: states.append((index.size("new"), index.exists("new"))))
+    index.follow(lambda _: states.append((index.size("new"), index.exists("new"))))
     await shell.run("list import new FILE", "".join(lines))
     await shell.run("list delete new --all")
     assert {size for size, exists in states if exists} == {1100}, "no rule sees a part of a list"
-    assert {one["name"]: one["size"] for one in (await shell.run("list show"))["lists"]} == {"allow": 1, "block": 1}
+    sizes = {one["name"]: one["size"] for one in (await shell.run("list show"))["lists"]}
+    assert sizes == {"allow": 1, "block": 1, "block:from": 0}
+
+
+async def test_block_from_takes_addresses_and_domains_once_all_nodes_know_it(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as older:
+        older.setattr(shell.node.mail.records, "_level", lambda: Feature.AUTHORS - 1)
+        older.setattr(recordclient, "RISE_S", 0)
+        for line in (f"block --from {ANN}", "list add block:from", "list import block:from FILE"):
+            assert "older release" in await shell.run(line, ANN, Exit.TEMPFAIL)
+        assert not shell.node.mail.records.of(Space.LISTS)
+    assert "`smtpraft block 192.0.2.1`" in await shell.run("block --from 192.0.2.1", status=Exit.USAGE)
+    imported = await shell.run("list import block:from FILE", f"{ANN}\n192.0.2.1\n", Exit.DATA)
+    assert (imported["added"], len(imported["left_out"])) == ([ANN], 1)
+    assert (await shell.run("block --from Example.org"))["entries"] == ["@example.org"]
+    assert "list show block:from" in (await shell.run(f"list delete block:from {ANN}"))["warnings"][0]
+    assert [one["entry"] for one in (await shell.run("list show block:from"))["entries"]] == ["@example.org"]
 
 
 async def test_aliases_follow_their_source_and_no_other_is_touched(shell: Shell) -> None:

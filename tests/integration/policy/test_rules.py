@@ -148,5 +148,11 @@ def test_a_node_follows_its_file_and_then_the_document(
         run("config", "add", "smtp.rules", '{ header = "/^Subject:.*pills/", refuse = "554 no" }')
         assert run("config", "show", "--document").count("[[rules]]") == 2
         assert [send("ann", "cheap pills"), send("ann")] == [554, 250]
+        run("block", "--from", "ads@shop.example")
+        until_blocking(lambda: send("ann", "hello\r\nFrom: ads@shop.example") == 550)
+        assert send("ann", "hello\r\nFrom: bill@shop.example") == 250
+        until_blocking(lambda: "block:from" in run("trace", "joe@far.example", "--state", "refused"))
+        explained = run("explain", "--client", "192.0.2.1", "--from", "ads@shop.example", "--to", "ann@example.org")
+        assert "see `smtpraft list show block:from`" in explained
         run("block", "@far.example")
         until_blocking(lambda: send("ann") == 550)
