@@ -491,7 +491,7 @@ class PeopleHandlers(Handlers):
 
     def _login_warnings(self, name: str, *, is_new: bool = False) -> list[str] | UnsetType:
         """Return what keeps a user with a new password from logging in, and a new user from getting mail."""
-        warnings = self._effects.of_shared_name(name) if is_new else []
+        warnings = self._effects.of_new_user(name) if is_new else []
         if name in self._disabled:
             warnings.append(f"{name} is disabled, and cannot log in before `smtpraft user enable {name}`")
         return warnings or UNSET

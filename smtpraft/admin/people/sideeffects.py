@@ -11,7 +11,7 @@ from typing import Final
 from smtpraft.policy.logins.users import Users
 from smtpraft.policy.recipients.aliases import Aliases
 from smtpraft.policy.recipients.expansion import ExpansionError
-from smtpraft.protocols.mail.mailbox import canonical_address, without_tag
+from smtpraft.protocols.mail.mailbox import canonical_address, split, without_tag
 
 NAMED_MAX: Final = 10  # aliases in one warning
 
@@ -35,6 +35,17 @@ class SideEffects:
         text = (
             f"{name} is still a target of {', '.join(found[:NAMED_MAX])}{more}. Unless it has a mailbox that somebody"
             f" reads, that mail is refused, returned or never read: see `smtpraft alias list {name}`"
+        )
+        return [text]
+
+    def of_new_user(self, name: str) -> list[str]:
+        """Warn if the user with the canonical `name` gets no mail here."""
+        domain = split(name)[1]
+        if self._aliases.serves(domain):
+            return self.of_shared_name(name)
+        text = (
+            f"{domain} is not a local domain, so {name} only sends, and mail for it follows the routes. That is right"
+            " on a relay; otherwise check the spelling, or see `smtpraft domain add --help`"
         )
         return [text]
 

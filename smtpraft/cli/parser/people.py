@@ -20,7 +20,8 @@ def user(commands: Commands) -> None:
         "cli.people.commands:add_user",
         "add an account; prompts for the password",
         remote,
-        details="It prints the settings for a mail program. It does not create a mailbox in the mail store.",
+        details="It prints the settings for a mail program. It does not create a mailbox in the mail store. A login "
+        "that only sends, as on a relay, may be in any domain.",
         examples=["smtpraft user add ann@example.org", "smtpraft user add shop@example.org --password-file shop.txt"],
     )
     source = add.add_mutually_exclusive_group()

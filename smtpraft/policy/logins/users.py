@@ -170,8 +170,8 @@ class Users:
         return None if value is None else _person(name, value)
 
     async def add(self, name: str, password: str) -> None:
-        """Create an account. If `password` is empty, only app passwords can log in."""
-        name = self._new_name(name)
+        """Create an account, in any domain. If `password` is empty, only app passwords can log in."""
+        name = account_name(name)
         _check_password(password)
         await self._check_unused(name)
         await self._create(name, password)
@@ -181,7 +181,7 @@ class Users:
 
         A password in clear text is hashed at once. It is in use already, so it may be shorter than a new one.
         """
-        name = self._new_name(name)
+        name = self._imported_name(name)
         async with self._hashing.turn(OPERATOR):
             password = await self._hashing.work(lambda: _check_imported(name, text))
         await self._check_unused(name)
@@ -192,7 +192,7 @@ class Users:
             raise LevelTooLow(_IMPORT_NEEDS_UPGRADE)
 
     def canonical(self, name: str) -> str:
-        return self._new_name(name)
+        return self._imported_name(name)
 
     def source_of(self, value: bytes) -> str:
         return decode_account(value).source
@@ -210,12 +210,14 @@ class Users:
 
         return build
 
-    def _new_name(self, text: str) -> str:
+    def _imported_name(self, text: str) -> str:
+        """Return the canonical name, if its domain is local. Another server's file may have foreign accounts too."""
         name = account_name(text)
         domain = split(name)[1]
         if not self._serves(domain):
             raise UserError(
-                f"{name}: {domain} is not served here: add it to smtp.local_domains first (`smtpraft domain add`)"
+                f"{name}: {domain} is not in smtp.local_domains: to receive its mail here, run `smtpraft domain add`"
+                " first; for a login that only sends, use `smtpraft user add`"
             )
         return name
 

@@ -60,6 +60,8 @@ async def test_an_invalid_change_gets_its_reason_and_the_right_status(tmp_path: 
         assert (await ask(session, "/v1/aliases"))[1]["aliases"] == [alias], "nothing of that changed anything"
         status, facts = await ask(session, "/v1/users")
         assert [user["name"] for user in facts["users"]] == [ANN]
+        status, facts = await ask(session, "/v1/users/add", {"name": "shop@example.com", "password": ""})
+        assert (status, "example.com is not a local domain" in facts["warnings"][0]) == (200, True)
 
 
 async def test_an_alias_is_replaced_only_if_it_has_the_expected_targets(tmp_path: Path) -> None:

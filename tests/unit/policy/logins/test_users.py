@@ -31,7 +31,6 @@ async def test_a_user_is_a_full_address_however_it_is_written(site: Site) -> Non
     for name, why in (
         ("ANNA@example.org", "exists"),
         ("carl", "full address"),
-        ("carl@example.net", "smtp.local_domains"),
         ("carl @ example . org", "no mail address|after its @"),
         ("c" * 250 + "@example.org", "255 bytes"),
     ):
@@ -41,6 +40,13 @@ async def test_a_user_is_a_full_address_however_it_is_written(site: Site) -> Non
     with pytest.raises(UserError, match="there is no user"):
         await site.users.delete("bert@example.org")
     assert [person.name for person in site.users.list()] == [ANNA]
+
+
+async def test_only_an_import_needs_a_local_domain(site: Site) -> None:
+    with pytest.raises(UserError, match=r"smtp\.local_domains"):
+        await site.users.add_imported("carl@example.net", f"{{PLAIN}}{PASSWORD}")
+    await site.users.add("carl@example.net", "")
+    assert [person.name for person in site.users.list()] == ["carl@example.net"]
 
 
 @pytest.mark.parametrize("password", ["seven77", "a new line\n", "nul\0 within it", "x" * 256, "surrogate \ud800"])
