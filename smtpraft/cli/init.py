@@ -18,12 +18,12 @@ from typing import Final
 
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import ETC
+from smtpraft.admin.client.local_node import ETC, page_url
 from smtpraft.admin.client.output import escape_lines
 from smtpraft.cli.members.invite import print_invitations
 from smtpraft.cli.settings.adoption import adopt
 from smtpraft.cli.setup import address_warnings, later_commands, plan_of
-from smtpraft.config import RouteSettings
+from smtpraft.config import AdminSettings, RouteSettings
 from smtpraft.control import editing
 from smtpraft.control.bundle import map_files
 from smtpraft.delivery.internet.reserved import is_reserved
@@ -79,6 +79,7 @@ def init(arguments: Namespace) -> int:
         machine.try_stores(planned, must_work=False)
         print()
         machine.print_result(folder)
+        _print_page(planned.admin)
         if notes := [*plan.report, *(address_warnings(plan) if plan.domains else ())]:
             print(escape_lines("\n".join(notes)), end="\n\n")
         print_records(planned, node, {key["name"]: key["record"] for key in answer(client, "/v1/dkim")["keys"]})
@@ -114,6 +115,12 @@ def _plan(arguments: Namespace, machine: NewMachine) -> ClusterPlan:
     if relay:
         plan.routes[-1:] = relay
     return plan
+
+
+def _print_page(admin: AdminSettings) -> None:
+    url = page_url(admin.listen, has_tls=bool(admin.tls_cert_file))
+    token = f", with the token in {admin.token_file}" if admin.token_file else ""
+    print(escape_lines(f"Status page: {url}{token}\nTo open it from your own computer: smtpraft help page\n"))
 
 
 def _move_in(machine: NewMachine, folder: NodeFolder, client: ApiClient) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from argparse import Namespace
@@ -11,6 +12,7 @@ from typing import Any, Final
 
 from smtpraft.admin.client.api import ApiClient, EndpointError, Json
 from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.local_node import page_beside
 from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli import older_nodes
 
@@ -22,7 +24,7 @@ _OPTIONAL_HEADERS: Final = ("LANE", "WORKERS", "ENCRYPTED", "REVISION")
 
 
 def status(client: ApiClient, arguments: Namespace) -> int:
-    """Print a line for each endpoint and for each other member; then, on stderr, the headline and the troubles."""
+    """Print a line for each endpoint and for each other member; then, on stderr, the troubles and the page's URL."""
     client.check_files()
     found: list[tuple[str, Json]] = []
     failures: list[CommandError] = []
@@ -43,6 +45,8 @@ def status(client: ApiClient, arguments: Namespace) -> int:
         _print_level_notice([facts for _, facts in found])
         for line in _trouble_lines(found, judged):
             print(printable(line), file=sys.stderr)
+        if page := page_beside(found[0][0], arguments.config, os.environ):
+            print(f"Status page: {printable(page)} (see `smtpraft help page`)", file=sys.stderr)
     for failure in failures:
         print(f"smtpraft: {printable(str(failure))}", file=sys.stderr)
     return max((failure.status for failure in failures), default=Exit.OK)

@@ -123,6 +123,22 @@ def local_endpoints(config: str | None, environ: Mapping[str, str]) -> list[Loca
     return [_endpoint_of(node) for node in local_nodes(config, environ)]
 
 
+def page_beside(endpoint: str, config: str | None, environ: Mapping[str, str]) -> str:
+    """Return the URL of the status page of the node at `endpoint`; "" for a Unix socket that is no local node's."""
+    if not endpoint.startswith("unix:"):
+        return f"{'' if '://' in endpoint else 'http://'}{endpoint.rstrip('/')}/"
+    with contextlib.suppress(CommandError):
+        for node in local_nodes(config, environ):
+            if _endpoint_of(node).endpoint == endpoint:
+                return page_url(node.setting("admin.listen"), has_tls=bool(node.setting("admin.tls_cert_file")))
+    return ""
+
+
+def page_url(listen: str, *, has_tls: bool) -> str:
+    """Return the URL at which a node's machine reaches its status page. `listen` is its `admin.listen`."""
+    return f"{'https' if has_tls else 'http'}://{dialled(listen)}/"
+
+
 def unit_variables(path: str | None) -> dict[str, str]:
     """Return the environment variables that `smtpraft@.service` adds to the configuration file at `path`.
 

@@ -29,6 +29,7 @@ FURTHER: Final = {
 _TOPICS: Final = (
     ("smtpraft help all", "more commands: running from files, repairs, scripts"),
     ("smtpraft help COMMAND", "what a command does, with its options and examples"),
+    ("smtpraft help page", "how to open the status page, on port 8025 of a node"),
     ("smtpraft help connection", "which node a command asks: --endpoints, --config"),
     ("smtpraft help settings", "how to add a domain, connect rspamd or use a relay"),
     ("smtpraft help postfix", "what replaces postqueue, postsuper and postconf"),

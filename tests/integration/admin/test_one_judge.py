@@ -30,6 +30,7 @@ async def test_a_new_rule_shows_on_the_page_and_in_both_commands(
             assert (await response.json())["health"]["headline"] == "node-1 is alone"
         _, _, errors = await typed(capsys, "status", "--endpoints", endpoint(node))
         assert "smtpraft: node-1 is alone\n  It has no peer.\n  Add two.\n" in errors
+        assert errors.splitlines()[-1].startswith(f"Status page: http://{endpoint(node)}/ ")
         _, output, _ = await typed(capsys, "check", "setup", "--endpoints", endpoint(node), "-w", "json")
     findings = [row for row in json.loads(output)["findings"] if row["topic"] == "cluster"]
     assert findings[0] == {

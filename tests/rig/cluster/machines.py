@@ -77,6 +77,7 @@ class Machines:
         given = [*more, *(f"--set={name}={value}" for name, value in settings.items())]
         output = await self.run("init", "--relay", f"smtp://127.0.0.1:{self.store_port}", *self.options(1), *given)
         assert f"export SMTPRAFT_CONFIG={self.file(1)}\n    smtpraft check setup\n" in output
+        assert f"Status page: http://{self.host(1)}:{self.admin_port}/, with the token in {self.folder(1)}/" in output
         await self.serve(1)
         return invitations_in(output)
 

@@ -12,7 +12,14 @@ import pytest
 
 from smtpraft.admin.client import local_node
 from smtpraft.admin.client.api import ApiClient, endpoints_from, token_from
-from smtpraft.admin.client.local_node import DEFAULTS, LocalEndpoint, dialled, local_endpoints, unit_variables
+from smtpraft.admin.client.local_node import (
+    DEFAULTS,
+    LocalEndpoint,
+    dialled,
+    local_endpoints,
+    page_beside,
+    unit_variables,
+)
 from smtpraft.cli import main
 from smtpraft.config import Config
 
@@ -61,6 +68,15 @@ def test_the_node_of_a_file_is_asked_through_its_socket_or_where_it_listens(mach
     assert local_endpoints(*given) == [LocalEndpoint("127.0.0.1:9025", "token")], (
         "a socket that a killed node left is no node"
     )
+
+
+def test_the_page_is_at_the_endpoint_or_where_the_node_of_a_socket_listens(machine: Path) -> None:
+    path, socket = machine / "x.toml", machine / "d/admin.sock"
+    path.write_text('[node]\ndata_dir = "d"\n[admin]\nlisten = "10.0.0.1:9025"\ntls_cert_file = "cert.pem"\n')
+    with listening(socket):
+        pages = [page_beside(each, str(path), {}) for each in (f"unix:{socket}", "unix:/other", "a:1", "https://b/")]
+        assert page_beside(f"unix:{socket}", str(machine / "missing.toml"), {}) == ""
+    assert pages == ["https://10.0.0.1:9025/", "", "http://a:1/", "https://b/"]
 
 
 def test_a_container_is_configured_by_variables() -> None:
