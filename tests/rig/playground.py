@@ -45,6 +45,10 @@ def play(command: Sequence[str], directory: Path, environ: Mapping[str, str], st
         wait_healthy()
         assert asked("/v1/overview")["health"]["notices"] == []
         assert "the receiver got" not in log.read_text()
+        program = trace.partition(" trace ")[0]
+        typed(f"{program} config set smtp.max_message_bytes 25M")
+        typed(f"{program} alias add sales@example.org bob@example.org")
+        assert [alias["name"] for alias in asked("/v1/aliases")["aliases"]] == ["sales@example.org"]
 
         typed(kill)
         for words in ("is the leader now", 'the receiver got "hello"', "is back"):

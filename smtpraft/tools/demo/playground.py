@@ -24,10 +24,11 @@ from typing import Final, NoReturn
 from smtpraft.admin.client.output import printable, show
 from smtpraft.compiled import VARIABLES
 from smtpraft.runtime.ports import free_port
+from smtpraft.tools.demo import founding
 from smtpraft.tools.demo.nodes import DemoCluster, DemoNode, NodeFailed
 from smtpraft.tools.demo.sink import OnMessage, SinkSession
 
-SLOW_RECIPIENT: Final = "ann@example.org"
+SLOW_RECIPIENT: Final = f"ann@{founding.DOMAIN}"
 DOWN_S: Final = 10.0  # long enough to look at the status page
 RETRY_S: Final = 5  # each attempt is a line of the trace
 POLL_S: Final = 0.2
@@ -59,7 +60,6 @@ class Playground:
         self._cluster = DemoCluster(directory, nodes, self._port)
         self._cluster.environ.update(
             SMTPRAFT_ADMIN__BACKUP_STALE_S="0",
-            SMTPRAFT_DELIVERY__RETRY_S=str(RETRY_S),
             # The status page can ask for a DNS check. Nothing answers here, and no query leaves the machine.
             SMTPRAFT_DELIVERY__NAMESERVERS=f"127.0.0.1:{self._port}",
         )
@@ -72,13 +72,21 @@ class Playground:
 
         Raises:
             NodeFailed: a node did not start the first time.
+            CommandError: the cluster did not adopt its settings.
         """
+        routes = [{"domain": each, "to": f"smtp://127.0.0.1:{self._port}"} for each in (founding.DOMAIN, "*")]
+        with founding.socket_folder(self._cluster.directory) as sockets:
+            founding.prepare(self._cluster.nodes, sockets, {"delivery.routes": routes, "delivery.retry_s": [RETRY_S]})
+            await self._run_nodes()
+
+    async def _run_nodes(self) -> NoReturn:
         print(f"Starting {len(self._cluster.nodes)} nodes and a receiver on this machine.", file=sys.stderr)
         receiver = await asyncio.get_running_loop().create_server(
             lambda: Receiver(_report_arrival, lambda: self._defers), "127.0.0.1", self._port
         )
         try:
             await self._cluster.start()
+            await asyncio.to_thread(founding.adopt, self._cluster.nodes)
             self._set_leader(await self._cluster.leader())
             self._print_instructions()
             async with asyncio.TaskGroup() as tasks:
@@ -153,6 +161,7 @@ Type these in another terminal:
   3. After a few seconds, see where the message went, or search for its address on the status page.
      {commands["trace"]}
 
+The cluster serves {founding.DOMAIN}. Change its users, aliases and settings on the status page, or with that script.
 Ctrl-C stops the cluster."""
         show(self._style, {"smtp": servers, "page": page, "commands": commands}, *text.split("\n"))
         print(end="", flush=True)
@@ -162,7 +171,7 @@ Ctrl-C stops the cluster."""
         nodes, environ = self._cluster.nodes, self._cluster.environ
         variables = {name: environ[name] for name in ("PYTHONPATH", *VARIABLES) if name in environ} | {
             "SMTPRAFT_CONFIG": str(nodes[0].directory / "smtpraft.toml"),  # or `sendmail` asks DNS for a host name
-            "SMTPRAFT_ENDPOINTS": ",".join(f"127.0.0.1:{node.admin_port}" for node in nodes),
+            "SMTPRAFT_ENDPOINTS": ",".join(f"unix:{node.admin_socket}" for node in nodes),
             "SMTPRAFT_SMTP_SERVERS": ",".join(servers),
         }
         exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
