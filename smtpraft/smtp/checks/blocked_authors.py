@@ -1,6 +1,6 @@
 """The check that refuses a stranger's message if the list `block:from` has an address of its `From:` field.
 
-The addresses are those of `authors_of`, which also limits the work. A field that is missing or unclear passes.
+The addresses are those of `authors_of`. A field that is missing or unclear passes, and so does an oversized header.
 
 It is not a rule of the table: a rule on the header would cost all mail time, and would refuse large headers.
 
@@ -25,6 +25,7 @@ from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client, Transaction
 
 BLOCKED: Final = "550 5.7.1 Error: the address in the From: field is blocked"
+HEADER_BYTES_MAX: Final = 128 * 1024  # it is searched on the event loop, at up to 20 ms for each MiB
 
 # `From: ann@example.org` or `From: Ann <ann@example.org>`, on one line and with one `@`.
 _PLAIN_FROM: Final = re.compile(rb"\nFrom: (?:[^<@\r\n]*+<)?+([\w.+=-]{1,64}+@[\w.-]{1,255}+)>?+\r\n(?![ \t])")
@@ -71,7 +72,9 @@ class BlockedAuthors(SmtpCheck):
 
 def _is_unlisted(lists: ListIndex, delimiters: str, client: Client, content: list[bytes]) -> bool:
     """True unless `block:from` has an author of the message. `content` includes at least the header section."""
-    section = section_of(content)
+    section = section_of(content, HEADER_BYTES_MAX)
+    if len(section) >= HEADER_BYTES_MAX:
+        return True
     # A plain field names the only author, or the header is unclear. Either way most mail needs no parser.
     plain = _PLAIN_FROM.search(b"\n" + section)
     if plain and BLOCK_FROM not in lists.of_address(plain[1].decode(), delimiters):

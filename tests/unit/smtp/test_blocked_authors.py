@@ -16,7 +16,7 @@ from smtpraft.policy.rules.listindex import BLOCK_FROM, ListIndex
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import section_of
 from smtpraft.smtp import Services
-from smtpraft.smtp.checks.blocked_authors import BLOCKED, BlockedAuthors, _is_unlisted
+from smtpraft.smtp.checks.blocked_authors import BLOCKED, HEADER_BYTES_MAX, BlockedAuthors, _is_unlisted
 from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.spool.history.refusals import RefusedMail
 from tests.rig.parts.session import SessionClient, codes
@@ -86,6 +86,8 @@ async def test_the_history_names_the_list_as_a_rule() -> None:
         (b"Subject: forwarded\r\n\r\nFrom: ads@shop.example", False),
         (b"From: ads@shop.example\r\nFrom: ads@shop.example", False),
         (b"From: \xff\x01<ads@shop.example", False),
+        pytest.param(b"X: 1\r\n " * 8000 + b"\r\nFrom: ads@shop.example", True, id="a large header"),
+        pytest.param(b"From: ads@shop.example\r\nX: " + b"1" * HEADER_BYTES_MAX, False, id="an oversized header"),
         pytest.param(b"From: " + b"(" * 2**20 + b"<ads@shop.example>", False, id="a megabyte"),
         pytest.param(b"From: <\r\n" * 20_000 + b"From: ads@shop.example", False, id="many fields"),
     ],
