@@ -72,6 +72,7 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
     },
     "programs.md": {
         "Addresses and timeouts": "ops/test_programs.py::test_a_program_passes_over_nodes_that_fail",
+        "Repeats": "fault/test_cluster_repeats.py::test_postfix_adds_keys_and_keeps_its_checks_of_attachments",
         "Outcomes": "ops/test_programs.py::test_the_command_curl_and_the_webhook_report_a_delivery",
     },
     "files.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),

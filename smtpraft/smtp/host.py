@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import WeakSet
 
 from smtpraft.config import ListenerRole, SmtpSettings, configured_filters, parse_listener
+from smtpraft.features import Feature
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.mail.routemark import XLOOP
 from smtpraft.protocols.tls.certificates import Certificates
@@ -108,7 +109,7 @@ class SessionHost:
 
     def _follow_cluster(self) -> None:
         self._domains.use_acceptance(AcceptanceLimits.of(self.settings) | self._domains.members.acceptance)
-        self._ehlo_replies: dict[tuple[bool, bool, bool], bytes] = {}
+        self._ehlo_replies: dict[tuple[bool, bool, bool, bool], bytes] = {}
         for handler in self._handlers:
             handler.forget_verdicts()
 
@@ -192,7 +193,8 @@ class SessionHost:
 
     def ehlo_reply(self, is_secure: bool, takes_dsn: bool, honours_keys: bool) -> bytes:
         """Return the reply to EHLO (RFC 5321 §4.1.1.1), without AUTH. `is_secure`: the client already uses TLS."""
-        reply = self._ehlo_replies.get((is_secure, takes_dsn, honours_keys))
+        honours_any_text = honours_keys and self.services.level() >= Feature.ANY_TEXT
+        reply = self._ehlo_replies.get((is_secure, takes_dsn, honours_keys, honours_any_text))
         if reply is None:
             settings = self.settings
             size_bytes = (
@@ -205,11 +207,11 @@ class SessionHost:
             if takes_dsn:
                 lines.append("DSN")
             if honours_keys:
-                lines.append("XIDEMPOTENCY")
+                lines.append("XIDEMPOTENCY ANY-TEXT" if honours_any_text else "XIDEMPOTENCY")
             if self.services.people.routes is not None:
                 lines.append(XLOOP)
             reply = "".join(f"250-{line}\r\n" for line in lines).encode() + b"250 HELP\r\n"
-            self._ehlo_replies[is_secure, takes_dsn, honours_keys] = reply
+            self._ehlo_replies[is_secure, takes_dsn, honours_keys, honours_any_text] = reply
         if self.handler.is_gated and not self.gate.is_open:
             return reply.replace(b"-SIZE %d" % self._domains.acceptance.max_message_bytes, b"-SIZE")  # RFC 1870 §4
         return reply

@@ -1,4 +1,4 @@
-"""Real mail programs with the manual's settings for the key against repeats, and a link that loses one `250`."""
+"""Real mail programs that add a key against repeats, and a link that loses one `250`."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ PAGE: Final = "programs.md"
 SECTION: Final = "Repeats"
 SENDER, RECIPIENT = "shop@example.org", "ann@example.net"
 _NODEMAILER, _PHPMAILER = "/usr/share/nodejs/nodemailer", "/usr/share/php/libphp-phpmailer/autoload.php"
+_SYMFONY, _DJANGO = "/usr/share/php/Symfony/Component/Mailer/autoload.php", "/usr/lib/python3/dist-packages/django"
 
 Program = Callable[[int, str, Path], Sequence[str]]
 """Returns the command that composes a message anew and tries it once. It takes a port, the key and an attachment."""
@@ -36,15 +37,10 @@ class LossyLink(Tap):
         return data
 
 
-def setting(client: str) -> str:
-    """Return the code with which the manual makes a client add the key."""
-    (code,) = re.findall(rf"^\| {client} \| `(.+?)`", manual.read(PAGE), re.MULTILINE)
-    return str(code)
-
-
-def postfix_settings() -> list[str]:
-    """Return the manual's lines for `main.cf`, and its table."""
-    return [block.text for block in manual.blocks(PAGE) if block.section == SECTION]
+def postfix_recipe(etc: Path) -> Sequence[str]:
+    """Return the manual's commands, for the Postfix whose configuration is in `etc`."""
+    (commands,) = manual.to_type(PAGE, SECTION)
+    return ["env", f"MAIL_CONFIG={etc}", "sh", "-ec", commands]
 
 
 def smtplib(port: int, key: str, attachment: Path) -> Sequence[str]:
@@ -53,7 +49,7 @@ import email.message, email.utils, pathlib, smtplib
 key, message = {key!r}, email.message.EmailMessage()
 message["From"], message["To"], message["Subject"] = {SENDER!r}, {RECIPIENT!r}, key
 message["Date"], message["Message-ID"] = email.utils.formatdate(), email.utils.make_msgid(domain="shop.example")
-{setting("smtplib")}
+message["Idempotency-Key"] = key
 message.set_content("Thank you.")
 message.add_alternative("<p>Thank you.</p>", subtype="html")
 message.add_attachment(pathlib.Path({str(attachment)!r}).read_bytes(), "application", "pdf", filename="invoice.pdf")
@@ -66,7 +62,7 @@ with smtplib.SMTP("127.0.0.1", {port}, "shop.example") as client:
 def msmtp(port: int, key: str, attachment: Path) -> Sequence[str]:
     """It adds `Date:` and `Message-ID:` itself."""
     options = f"--file=/dev/null --host=127.0.0.1 --port={port} --from={SENDER} {RECIPIENT}"
-    header = f"Subject: {key}\n{setting('msmtp').replace('KEY', key)}\n"
+    header = f"Subject: {key}\nIdempotency-Key: {key}\n"
     return ["sh", "-c", f'(echo "$0"; base64 "$1") | {needed("msmtp", "msmtp")} {options}', header, str(attachment)]
 
 
@@ -77,7 +73,7 @@ def nodemailer(port: int, key: str, attachment: Path) -> Sequence[str]:
 const key = {key!r};
 require({_NODEMAILER!r}).createTransport({{ host: "127.0.0.1", port: {port} }}).sendMail({{
   from: {SENDER!r}, to: {RECIPIENT!r}, subject: key, text: "Thank you.", html: "<p>Thank you.</p>",
-  attachments: [{{ path: {str(attachment)!r} }}], {setting("nodemailer")},
+  attachments: [{{ path: {str(attachment)!r} }}], headers: {{ "Idempotency-Key": key }},
 }});
 """
     return [needed("node", "nodejs"), "-e", script]
@@ -96,13 +92,49 @@ $mail->setFrom({SENDER!r});
 $mail->addAddress({RECIPIENT!r});
 $mail->msgHTML('<p>Thank you.</p>');
 $mail->addAttachment({str(attachment)!r});
-{setting("PHPMailer")}
+$mail->addCustomHeader('Idempotency-Key', $key);
 $mail->send();
 """
     return [needed("php", "php-cli"), "-r", script]
 
 
+def django(port: int, key: str, attachment: Path) -> Sequence[str]:
+    """Each try has a new signed link. The subject is the key without its option."""
+    if not Path(_DJANGO).exists():
+        missing("Django is not installed: apt-get install python3-django")
+    script = f"""
+from django.conf import settings
+settings.configure(SECRET_KEY="secret", EMAIL_HOST="127.0.0.1", EMAIL_PORT={port})
+from django.core import mail, signing
+from django.utils.crypto import get_random_string
+key, link = {key!r}, "https://shop.example/reset/" + signing.dumps(get_random_string(12))
+headers = {{"Idempotency-Key": key}}
+message = mail.EmailMultiAlternatives(key.split(";")[0], link, {SENDER!r}, [{RECIPIENT!r}], headers=headers)
+message.attach_alternative(f"<a href='{{link}}'>Reset</a>", "text/html")
+message.attach_file({str(attachment)!r})
+message.send()
+"""
+    return ["/usr/bin/python3", "-c", script]
+
+
+def symfony(port: int, key: str, attachment: Path) -> Sequence[str]:
+    """It gives an inline image a new id for each try. The subject is the key without its option."""
+    if not Path(_SYMFONY).exists():
+        missing("Symfony Mailer is not installed: apt-get install php-symfony-mailer")
+    script = f"""
+require {_SYMFONY!r};
+$key = {key!r};
+$email = (new Symfony\\Component\\Mime\\Email())->from({SENDER!r})->to({RECIPIENT!r})->subject(explode(';', $key)[0])
+    ->html('<img src="cid:logo">')->embedFromPath({str(attachment)!r}, 'logo', 'image/png');
+$email->getHeaders()->addTextHeader('Idempotency-Key', $key);
+Symfony\\Component\\Mailer\\Transport::fromDsn('smtp://127.0.0.1:{port}')->send($email);
+"""
+    return [needed("php", "php-cli"), "-r", script]
+
+
 PROGRAMS: Final[Sequence[Program]] = (smtplib, msmtp, nodemailer, phpmailer)
+VARYING_PROGRAMS: Final[Sequence[Program]] = (django, symfony)
+"""No two of their tries have the same text."""
 
 
 async def run(command: Sequence[str], text: bytes = b"") -> tuple[int | None, str]:

@@ -30,7 +30,7 @@ from tests.rig.smtp_client import SmtpClient, send
 from tests.rig.waiting import LIMIT_S, until
 
 from . import repeating
-from .repeating import PROGRAMS, RECIPIENT, SENDER, LossyLink, Program, postfix_settings, run
+from .repeating import PROGRAMS, RECIPIENT, SENDER, VARYING_PROGRAMS, LossyLink, Program, postfix_recipe, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -94,7 +94,7 @@ async def send_twice(shop: Shop, program: Program, key: str, attachment: Path, s
         assert (status != 0, link.lost != "") == (True, True), said
     status, said = await run(program(second.smtp_port, key, attachment))
     assert status == 0, said
-    return await shop.copies(key)
+    return await shop.copies(key.removesuffix("; any-text"))
 
 
 @pytest.mark.parametrize("set_up", SET_UPS)
@@ -118,28 +118,46 @@ async def test_the_mail_of_each_library_arrives_once(directory: Path, set_up: st
         assert len(await shop.copies(key)) == 2
 
 
-async def test_without_a_key_the_mail_arrives_twice(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repeating, "setting", lambda client: "")
+async def test_mail_that_is_built_anew_arrives_once_only_with_any_text(directory: Path) -> None:
+    attachment = directory / "logo.png"
+    attachment.write_bytes(random.Random(1).randbytes(2_000))
+    async with Shop(directory, settings=PATIENT) as shop:
+        await wait_level(shop.cluster)
+        second = shop.cluster.nodes[1]
+        for program in VARYING_PROGRAMS:
+            name = program.__name__
+            folded = name.ljust(62, "0")  # with the option, the field is too long for one line
+            for key, count in ((name, 2), (f"{name}-1; any-text", 1), (f"{folded}; any-text", 1)):
+                assert len(await send_twice(shop, program, key, attachment, second)) == count, key
+
+
+async def test_without_a_key_the_mail_arrives_twice(directory: Path) -> None:
+    def keyless(port: int, key: str, attachment: Path) -> Sequence[str]:
+        return [word.replace("Idempotency-Key", "X-Key") for word in repeating.smtplib(port, key, attachment)]
+
     async with Shop(directory, count=1) as shop:
         (node,) = shop.cluster.nodes
         await wait_honoured(node)
-        assert len(await send_twice(shop, repeating.smtplib, "invoice", Path(os.devnull), node)) == 2
+        assert len(await send_twice(shop, keyless, "invoice", Path(os.devnull), node)) == 2
 
 
-async def test_the_mail_of_postfix_arrives_once_and_what_it_was_given_twice_arrives_twice(directory: Path) -> None:
+async def test_postfix_adds_keys_and_keeps_its_checks_of_attachments(directory: Path) -> None:
+    """Its mail arrives once, and what it was given twice arrives twice."""
     if reason := why_not():
         missing(reason)
-    main, table = postfix_settings()
     async with Shop(directory, settings=PATIENT) as shop, link_to(shop.cluster.nodes[0]) as link:
         await wait_honoured(*shop.cluster.nodes)
         with tempfile.TemporaryDirectory(prefix="smtpraft-upstream-") as own, closing(PortBlock()) as block:
             await asyncio.to_thread(Path(own).chmod, 0o755)  # Postfix's own users must enter it
             port = block.ports[0]
-            main += "myhostname = shop.example\ninet_protocols = ipv4\ninet_interfaces = 127.0.0.1\n"
+            main = "myhostname = shop.example\ninet_protocols = ipv4\ninet_interfaces = 127.0.0.1\n"
+            main += "header_checks = regexp:$config_directory/attachments\n"
             main += f"relayhost = [127.0.0.1]:{link.port}, [127.0.0.1]:{shop.cluster.nodes[1].smtp_port}\n"
             master = f"127.0.0.1:{port} inet n - n - - smtpd\n"
             postfix = Instance(Path(own, "postfix"), main, master, ("127.0.0.1", port))
-            (postfix.directory / "etc" / "idempotency").write_text(table)
+            etc = postfix.directory / "etc"
+            (etc / "attachments").write_text("/^Content-Type:.*name=.*[.]exe/ REJECT\n")
+            assert await run(postfix_recipe(etc)) == (0, "")
             log = postfix.directory / "mail.log"
             postfix.begin()  # not in a thread: Postfix ends with the thread that started it
             try:
@@ -148,6 +166,8 @@ async def test_the_mail_of_postfix_arrives_once_and_what_it_was_given_twice_arri
                     await until(lambda count=count: log.read_text().count("status=sent") == count, log.read_text)
                     assert len(await shop.copies("alert")) == count
                 assert f"status=sent (250 2.0.0 Ok: queued as {link.lost})" in log.read_text()
+                with pytest.raises(smtplib.SMTPDataError, match="550"):
+                    await asyncio.to_thread(send, port, SENDER, RECIPIENT, b"Content-Type: a/b; name=c.exe\r\n\r\n")
             finally:
                 await asyncio.to_thread(postfix.end)
 

@@ -35,6 +35,7 @@ from smtpraft.delivery.smtp.channel import MalformedReply, ReplyParser
 from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.delivery.tls import dane
 from smtpraft.delivery.tls.failure import TlsFailed
+from smtpraft.features import Feature
 from smtpraft.node.acme.listener import response_to
 from smtpraft.policy.filters.interface import FilteredMail, FilterFailed
 from smtpraft.policy.filters.milter import protocol as milter
@@ -592,8 +593,14 @@ PARSERS: Final[dict[str, Parser]] = {
         (FilterFailed,),
     ),
     # ---- the key against repeats ----
+    "fingerprint for any text": Parser(
+        lambda text: fingerprint_of(b"", [b"Idempotency-Key: 1" + text], Feature.ANY_TEXT),
+        30_000,
+        _each("…; any-text\r\n", "; any-text\r\n…", "; any-text\r\nSubject:…\r\n\r\n"),
+        _each("a", " ", ";", "; any-text", "\r\n ", "Subject: a\r\n", "Idempotency-Key:\r\n"),
+    ),
     "fingerprint": Parser(
-        lambda text: fingerprint_of(b"", [b"Idempotency-Key: 1\r\n" + text]),
+        lambda text: fingerprint_of(b"", [b"Idempotency-Key: 1\r\n" + text], Feature.ANY_TEXT),
         30_000,
         _each("…", "Content-Type: multipart/a…\r\n", "Content-Type: multipart/a; boundary=b\r\n\r\n--b\r\n…"),
         _each(

@@ -35,8 +35,8 @@ MAIL: Final = {
 }
 LIBRARIES: Final = ("libphp-phpmailer", "libnet-ssleay-perl", "libsasl2-modules")
 """Packages without a program: for php, swaks and Postfix."""
-MAIL_LIBRARIES: Final = ("node-nodemailer", "php-symfony-mailer")
-"""Those of the manual's examples, in the groups "slow" and "ops"."""
+MAIL_LIBRARIES: Final = ("node-nodemailer", "php-symfony-mailer", "python3-django")
+"""Those that the manual names, in the groups "slow" and "ops"."""
 DOMAIN: Final = {
     **{name: name for name in ("pebble", "unbound", "postfix", "opendkim", "opendmarc")},
     "knotd": "knot",

@@ -6,8 +6,16 @@ libraries make anew for each try:
     the values of `_RENEWED` in the message's header    their names stay, so one more hop makes another message
     the boundaries of the first multiparts              in their `Content-Type:` and their delimiter lines
 
+With `Idempotency-Key: KEY; any-text`, the client says that `KEY` stands for the message, although each try may have
+another text. Of the text, the fingerprint then covers only key and subject.
+
 Invariant: whatever is in doubt stays in. That may cost a duplicate, where leaving it out may cost a message. So a
-header ends at its first line that is not a field, and an attached message is not looked into.
+header ends at its first line that is not a field, and an attached message is not looked into. `any-text` is ignored if:
+
+    the header has a `Received:`      the client may pass on a stranger's mail, with a guessed key and subject
+    it has a second key               only one of them can be the client's
+    `KEY` is empty                    different messages would share it
+    it has a line that is no field    the subject may follow that line
 
 Nodes of different releases must agree on a fingerprint, or a repeat during an upgrade arrives twice.
 """
@@ -38,6 +46,7 @@ ON_LOOP_BYTES_MAX: Final = 64 * 1024
 ON_LOOP_STEPS_MAX: Final = 500  # fields and possible delimiters, each of which takes about two microseconds
 
 _KEY: Final = b"idempotency-key"
+_ANY_TEXT: Final = b"any-text"
 _RENEWED: Final = frozenset({b"date", b"message-id", b"received", b"dkim-signature"})
 _FIELD: Final = re.compile(rb"(%b)%b(%b)\n" % (NAME, COLON, VALUE))
 # RFC 2045 §5.1, without comments and quoted pairs. Other parameters are skipped whole: their values may be any text.
@@ -48,6 +57,7 @@ _MULTIPART: Final = re.compile(
 )
 _DELIMITER_END: Final = re.compile(rb"(--)?[ \t]*+\r\n")  # RFC 2046 §5.1.1
 _PIECE: Final = struct.Struct(">QB")  # its length, and what is left out after it: 0 a value, n the nth boundary
+_WITHOUT_TEXT: Final = b"\xff"  # no `_PIECE` begins so, which keeps the two kinds of fingerprints apart
 
 
 class RepeatKey(SmtpCheck):
@@ -62,12 +72,12 @@ class RepeatKey(SmtpCheck):
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
         blocks = envelope.content_blocks
-        if _KEY not in scanned_header(blocks).lower() or self.services.level() < Feature.REPEATS:
+        if _KEY not in scanned_header(blocks).lower() or (level := self.services.level()) < Feature.REPEATS:
             return PASS
         given = _given_envelope(client, envelope)
 
         def note(steps_max: float = math.inf) -> str:
-            envelope.fingerprint = fingerprint_of(given, blocks, steps_max)
+            envelope.fingerprint = fingerprint_of(given, blocks, level, steps_max)
             return PASS
 
         if envelope.size_bytes <= ON_LOOP_BYTES_MAX:
@@ -85,11 +95,17 @@ def _given_envelope(client: Client, envelope: Transaction) -> bytes:
     )
 
 
-def fingerprint_of(envelope: bytes, blocks: Sequence[bytes], steps_max: float = math.inf) -> bytes:
+def fingerprint_of(envelope: bytes, blocks: Sequence[bytes], level: int, steps_max: float = math.inf) -> bytes:
     """Return the fingerprint of a message whose lines end with CRLF, or b"" if its header has no key."""
     text = _Text(b"".join(blocks), envelope, steps_max)
-    if not any(field[1].lower() == _KEY and field[2].strip() for field in text.fields(0, text.size_bytes)):
+    keys = (field[2] for field in text.fields(0, text.size_bytes) if field[1].lower() == _KEY and field[2].strip())
+    if not (value := next(keys, b"")):
         return b""
+    key, _, option = (part.strip() for part in value.rpartition(b";"))
+    wants_any_text = level >= Feature.ANY_TEXT and key != b"" and option.lower() == _ANY_TEXT
+    if wants_any_text and (subjects := text.subjects_of_own_mail()) is not None:
+        hashed = _WITHOUT_TEXT + msgspec.msgpack.encode((envelope, key, subjects))
+        return hashlib.sha256(hashed).digest()[:FINGERPRINT_BYTES]
     text.read_entity(0, text.size_bytes, _RENEWED)
     return text.finish()
 
@@ -115,6 +131,18 @@ class _Text:
             self._step()
             yield field
             start = field.end()
+
+    def subjects_of_own_mail(self) -> list[bytes] | None:
+        """Return the values of `Subject:`; None unless the header is well-formed, with one key and no `Received:`."""
+        subjects, key_count, end = [], 0, 0
+        for field in self.fields(0, self.size_bytes):
+            name, end = field[1].lower(), field.end()
+            key_count += name == _KEY
+            if name == b"received" or key_count > 1:
+                return None
+            if name == b"subject":
+                subjects.append(field[2].strip())
+        return subjects if self._text[end : end + 2] in (b"", b"\r\n") else None
 
     def read_entity(self, start: int, end: int, renewed: frozenset[bytes] = frozenset()) -> None:
         """Leave out what is renewed in the message or the part between these offsets."""

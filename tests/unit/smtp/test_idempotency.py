@@ -82,8 +82,8 @@ MESSAGE = render("-1")[0]
 ENVELOPE = b"MAIL FROM:<a@b>\r\nRCPT TO:<c@d>\r\nRCPT TO:<e@d>\r\n"
 
 
-def of(text: bytes) -> bytes:
-    return fingerprint_of(b"envelope", [text])
+def of(text: bytes, level: int = Feature.ANY_TEXT) -> bytes:
+    return fingerprint_of(b"envelope", [text], level)
 
 
 def test_new_dates_ids_signatures_and_boundaries_leave_the_fingerprint_as_it_is() -> None:
@@ -91,7 +91,7 @@ def test_new_dates_ids_signatures_and_boundaries_leave_the_fingerprint_as_it_is(
     assert {of(render(suffix)[0]).hex() for suffix in ("-1", "-2", "_much.longer")} == {
         "cfa472deaca87bb74eae2b68f1a55c00"
     }
-    assert fingerprint_of(b"envelope", [MESSAGE[:9], b"", MESSAGE[9:]]) == of(MESSAGE)
+    assert fingerprint_of(b"envelope", [MESSAGE[:9], b"", MESSAGE[9:]], Feature.REPEATS) == of(MESSAGE)
 
 
 def counted_offsets() -> list[int]:
@@ -156,6 +156,54 @@ def test_a_message_without_a_key_in_its_header_has_no_fingerprint(text: bytes) -
     assert of(text) == b""
 
 
+# With `any-text`
+
+ANY = b"Idempotency-Key: reset-7; any-text\r\nSubject: Your password\r\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        ANY,
+        ANY + b"\r\nhttps://example.org/reset/1\r\nReceived: in the text\r\nIdempotency-Key: 2\r\n",
+        b"X-Received: 1\r\nsubject:Your password\r\nIDEMPOTENCY-KEY:\r\n reset-7 ;\r\n\tAny-Text \r\n\r\n",
+    ],
+    ids=["no text", "another text", "other fields, folded"],
+)
+def test_with_any_text_only_key_and_subject_count(text: bytes) -> None:
+    """Nodes of different releases compare this value too."""
+    assert of(text).hex() == "0b8db1ce584951f49cd7b533cebb129b"
+
+
+def test_with_any_text_another_key_subject_or_envelope_makes_another_message() -> None:
+    changes = [(b"-7", b"-8"), (b"reset", b"Reset"), (b"-7", b"-7;"), (b"Your", b"A"), (b"Subject", b"X-Subject")]
+    others = [ANY.replace(*change) for change in changes] + [ANY + b"Subject: Again\r\n"]
+    found = {of(text) for text in [ANY, *others]} | {fingerprint_of(b"another", [ANY], Feature.ANY_TEXT)}
+    assert len(found) == len(others) + 2
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        b"Received: from a stranger\r\n" + ANY,
+        ANY + b"X: y\r\n" * 20_000 + b"received :\r\n",
+        ANY + b"Idempotency-Key: reset-7; any-text\r\n",
+        b"Idempotency-Key: 1\r\n" + ANY,
+        b"Idempotency-Key:\r\n" + ANY,
+        ANY.replace(b"reset-7", b""),
+        ANY.replace(b"reset-7", b"\r\n \t"),
+        ANY.replace(b"reset-7;", b""),
+        ANY.replace(b"any-text", b"any-text; more"),
+        ANY.replace(b"any-text", b"many-text"),
+        ANY.replace(b"Subject", b"no field\r\nSubject"),
+    ],
+    ids=lambda _: "",
+)
+def test_in_doubt_any_text_is_only_part_of_the_key(header: bytes) -> None:
+    one, other = header + b"\r\n1\r\n", header + b"\r\n2\r\n"
+    assert of(one, Feature.REPEATS) == of(one) != of(other)
+
+
 # In a session
 
 
@@ -187,6 +235,36 @@ async def test_keys_are_announced_and_honoured_for_own_clients_from_their_level_
     envelope = FROM_ANN + b"RCPT TO:<c@d>\r\n"
     assert bool(await submitted(peer, envelope)) == is_honoured
     assert not await submitted(peer, envelope, MESSAGE.replace(b"Idem", b"X-Idem"))
+
+
+@pytest.mark.usefixtures("engine")
+@pytest.mark.parametrize("level", [Feature.ANY_TEXT - 1, Feature.ANY_TEXT])
+async def test_any_text_is_announced_and_honoured_from_its_level_on(level: int) -> None:
+    peer, is_honoured = await greeted(level=level), level == Feature.ANY_TEXT
+    assert (b"250-XIDEMPOTENCY ANY-TEXT\r\n" in peer.output) == is_honoured
+    texts = (b"\r\n1\r\n", b"\r\n" + b"a line\r\n" * 20_000)
+    one, other = [await submitted(peer, text=ANY + text) for text in texts]
+    assert (one == other) == is_honoured
+    assert await submitted(peer, ENVELOPE.replace(b"<c@d>", b"<f@d>"), ANY + texts[0]) != one
+
+
+@pytest.mark.parametrize(
+    ("level", "text", "fingerprint"),
+    [
+        (Feature.ANY_TEXT, MESSAGE, "911f00d293c5d30ff64677106596045c"),
+        (
+            Feature.ANY_TEXT,
+            b"Idempotency-Key: reset-7; v2\r\nSubject: Hello\r\n\r\n1\r\n",
+            "61843b59565c57c0672e2b3423463afc",
+        ),
+        (Feature.ANY_TEXT, b"Received: by a relay\r\n" + ANY + b"\r\n1\r\n", "b4ca998b6ea022a16694ade36427f234"),
+        (Feature.ANY_TEXT - 1, ANY + b"\r\n1\r\n", "caba5cae11e35c0c031ec4f8f09d4876"),
+    ],
+    ids=["multipart", "another ending", "any-text, passed on", "any-text, below its level"],
+)
+async def test_other_fingerprints_are_those_that_release_0_5_0_makes(level: int, text: bytes, fingerprint: str) -> None:
+    envelope = b"MAIL FROM:<a@b> RET=HDRS ENVID=1\r\nRCPT TO:<c@d> NOTIFY=NEVER\r\nRCPT TO:<e@d>\r\n"
+    assert (await submitted(await greeted(level=level), envelope, text)).hex() == fingerprint
 
 
 @pytest.mark.usefixtures("engine")

@@ -30,7 +30,7 @@ class RepeatingClient(MailClient):
     _is_honoured = False
 
     def received(self, data: bytes, sender_state: object) -> None:
-        self._is_honoured |= b"250-XIDEMPOTENCY\r\n" in self._received + data
+        self._is_honoured |= b"250-XIDEMPOTENCY" in self._received + data
         super().received(data, sender_state)
 
     def _session(self) -> Dialogue:
