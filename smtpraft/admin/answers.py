@@ -43,6 +43,11 @@ class ApiError(Exception):
         self._view = ErrorView(text, code, revision)
         self._headers = headers
 
+    @property
+    def is_refusal(self) -> bool:
+        """True if the request has certainly changed nothing."""
+        return self.status < 500 or self._view.code == "older-release"
+
     def response(self) -> web.Response:
         """Return the error as an HTTP response."""
         return json_response(self._view, status=self.status, headers=self._headers)

@@ -46,6 +46,11 @@ class Caller:
         return self.token.name if self.token else ""
 
     @property
+    def login(self) -> str:
+        """With the role `outcomes`: the login whose events it sees."""
+        return self.token.login if self.token else ""
+
+    @property
     def role(self) -> str:
         """The name of its role, or "" if it has none. A certificate can add to what its token may do."""
         if self.step >= AccessRole.OPERATE:

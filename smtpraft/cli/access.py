@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from argparse import Namespace
@@ -10,6 +11,7 @@ from typing import Any, Final
 
 from smtpraft.admin.client.api import ApiClient, warn_stale
 from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.local_node import page_beside
 from smtpraft.admin.client.output import printable, show, show_rows
 from smtpraft.cli.secrets.requests import on_socket
 
@@ -26,8 +28,8 @@ def add_token(client: ApiClient, arguments: Namespace) -> int:
     made = answer.result(None if answer.code() == "older-release" else {409: Exit.FAILED})
     show(arguments.write_out, made, made["token"])
     _say(f"this is the token {made['name']}, with the role {made['role']}. Keep it: it is not shown again.")
-    if made["role"] in _LINKED_ROLES:
-        _say(f"this link opens the page with it: /#token={made['token']}")
+    if made["role"] in _LINKED_ROLES and (page := page_beside(answer.endpoint, arguments.config, os.environ)):
+        _say(f"this link opens the page with it: {page}#token={made['token']}")
     if away := ", ".join(made["unconfirmed"]):
         _say(f"no answer from {away}: the token works there after catching up")
     return Exit.OK

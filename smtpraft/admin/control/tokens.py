@@ -88,7 +88,7 @@ class TokenHandlers(Handlers):
     async def who_am_i(self, request: web.Request) -> WhoView:
         """Show the client's role, and the name of its token."""
         caller = caller_of(request)
-        return WhoView(caller.name, caller.role, caller.token.login if caller.token else "")
+        return WhoView(caller.name, caller.role, caller.login)
 
     @get("/v1/tokens", AccessRole.OPERATE)
     async def list_tokens(self, query: ReadQuery) -> TokensView:

@@ -155,7 +155,7 @@ class ChangeRecord(Handlers):
 
     async def end_failed(self, recording: Recording, error: BaseException) -> None:
         """Record the end of a request that has raised `error`. Only a refusal is certain to have changed nothing."""
-        if isinstance(error, MessageNotFound) or (isinstance(error, ApiError) and error.status < 500):
+        if isinstance(error, MessageNotFound) or (isinstance(error, ApiError) and error.is_refusal):
             await self._take_back(recording)
         elif not recording.is_saved:
             self._activity.keep_change(recording.change.view())

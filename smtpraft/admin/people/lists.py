@@ -1,4 +1,8 @@
-"""The routes that show and change lists. All require the role `operate`, since entries name people."""
+"""The routes that show and change lists. Entries name people, so `read` sees none.
+
+`helpdesk` sees only the lists that block, and changes only their addresses and domains. Other lists can skip filters or
+redirect mail, and one network or `.com` can block everybody.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +12,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice, takewhile
 from typing import Annotated, Final
 
+from aiohttp import web
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from smtpraft.admin.answers import ApiError
+from smtpraft.admin.caller import HELPDESK, caller_of
 from smtpraft.admin.people.handlers import ChangeView, PeopleQuery, SortedNames, api_errors
 from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, Time, doc
-from smtpraft.policy.rules.listindex import ALLOW, BLOCK, BLOCK_FROM, check_name, is_network, key_of
+from smtpraft.policy.rules.listindex import ALLOW, BLOCK, BLOCK_FROM, canonical_entry, check_name, is_network, key_of
 from smtpraft.policy.rules.lists import Lists
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX
@@ -129,8 +135,9 @@ class ListHandlers(Handlers):
         return AllListsView([ListSizeView(name, index.size(name), index.exists(name)) for name in index.names()])
 
     @get("/v1/lists/entries", AccessRole.OPERATE, errors=(404,), timeout_s=ALL_NODES_S)
-    async def list_entries(self, query: ListEntriesQuery) -> ListPageView:
+    async def list_entries(self, request: web.Request, query: ListEntriesQuery) -> ListPageView:
         """List the entries of a list. `match` searches their comments too."""
+        _limit_helpdesk(request, query.name, ())
         if query.is_linearizable:
             await self._records.catch_up()
         with api_errors():
@@ -138,16 +145,18 @@ class ListHandlers(Handlers):
         return await asyncio.to_thread(self._page, query, self._lists.keys())
 
     @post("/v1/lists/add", errors=(409,), timeout_s=ALL_NODES_S)
-    async def add_to_list(self, body: AddToListRequest) -> ChangedListView:
+    async def add_to_list(self, request: web.Request, body: AddToListRequest) -> ChangedListView:
         """Add entries to a list, which is created if need be. Existing entries get the new comment and expiry."""
+        _limit_helpdesk(request, body.name, body.entries)
         with api_errors():
             entries = await self._lists.add(body.name, body.entries, body.comment, body.expire_s)
         log.info("list entries added name=%s count=%d", body.name, len(entries))
         return await self._changed(body.name, entries, warns_of_block=body.name == ALLOW)
 
     @post("/v1/lists/delete", errors=(404, 409), timeout_s=None)  # each batch has a limit
-    async def delete_from_list(self, body: DeleteFromListRequest) -> ChangedListView:
+    async def delete_from_list(self, request: web.Request, body: DeleteFromListRequest) -> ChangedListView:
         """Delete entries of a list, or the list."""
+        _limit_helpdesk(request, body.name, body.entries or (), is_whole=body.all)
         entries: list[str] = []
         with api_errors():
             if body.all and body.entries is UNSET:
@@ -186,6 +195,20 @@ class ListHandlers(Handlers):
         )
         found = list(islice(views, query.limit + 1))
         return ListPageView(found[: query.limit], found[-2].entry if len(found) > query.limit else None)
+
+
+def _limit_helpdesk(request: web.Request, name: str, entries: Sequence[str], *, is_whole: bool = False) -> None:
+    """Raise ApiError if the client has the role `helpdesk`, and asks for more than that may do."""
+    if caller_of(request).role != HELPDESK:
+        return
+    if name not in BLOCKING:
+        raise ApiError(403, f"the role helpdesk may use only the lists {BLOCK} and {BLOCK_FROM}")
+    try:
+        is_wide = is_whole or any("@" not in canonical_entry(entry) for entry in entries)
+    except ValueError as error:
+        raise ApiError(400, str(error)) from None
+    if is_wide:
+        raise ApiError(403, "the role helpdesk may block and unblock only single addresses, and @domain")
 
 
 def unconfirmed(nodes: Sequence[str]) -> list[str]:

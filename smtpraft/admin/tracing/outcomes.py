@@ -8,13 +8,16 @@ from __future__ import annotations
 import asyncio
 import math
 import re
+from collections import Counter
 from collections.abc import Callable
 from typing import Annotated, Final
 
 from aiohttp import web
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from smtpraft.admin.answers import ApiError, stream, to_json
+from smtpraft.admin.caller import OUTCOMES, caller_of
 from smtpraft.admin.requests import FieldRule
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.search import TEXT_CHARS_MAX, FilterView
@@ -28,6 +31,7 @@ from smtpraft.spool.types import id_of_number
 
 WAIT_S_MAX: Final = 60
 WAITING_READERS_MAX: Final = 64
+WAITING_PER_TOKEN_MAX: Final = 4  # with the role `outcomes`, so that one program cannot keep the others out
 BEAT_S: Final = 0.5
 """Waiting readers look at the log together, this often. So they share one read, and busy mail does not hurry them."""
 _EARLY_S: Final = 0.01  # a timer may fire a little before its time
@@ -95,22 +99,28 @@ class OutcomeHandlers(Handlers):
         self._status = status
         self._to_wall_ms = to_wall_ms
         self._is_draining = is_draining
-        self.waiting_count = 0
+        self.waiting: Counter[str] = Counter()
+        """The number of waiting readers: by the token's name with the role `outcomes`, and otherwise under ""."""
 
     @get("/v1/outcomes", AccessRole.READ, answers={200: {JSON: OutcomesView}}, errors=(410,), timeout_s=None)
     async def list_outcomes(self, request: web.Request, query: OutcomesQuery) -> web.StreamResponse:
         """List the results of deliveries after a cursor, oldest first, or wait for the next ones.
 
-        After a 503, send the same cursor again, to any node.
+        After a 503, send the same cursor again, to any node. The role `outcomes` gets only the events of its login.
+        For that role, an event whose envelope is gone is left out, and sets `gap`.
         """
         wanted = FilterView(sender=query.sender, user=query.user).mail_query(())
+        caller, reader = caller_of(request), ""
+        if caller.role == OUTCOMES:
+            if wanted.user not in ("", caller.login):
+                raise ApiError(403, f"this token sees only the events of {caller.login}")
+            wanted, reader = replace(wanted, user=caller.login), caller.name
         cluster_id = self._status().cluster_id
         after = _index_of(query.after, cluster_id) if query.after else None
         waits = query.wait > 0
-        if waits and self.waiting_count >= WAITING_READERS_MAX:
-            text = f"{WAITING_READERS_MAX} readers wait at this node already: ask another node, or do not wait"
-            raise ApiError(503, text, "too-many-readers")
-        self.waiting_count += waits
+        if waits:
+            self._check_room(reader)
+        self.waiting[reader] += waits
         try:
             async with asyncio.timeout(query.wait + ALL_NODES_S):
                 page, pieces = await self._wait_page(request, query, after, wanted)
@@ -119,9 +129,17 @@ class OutcomeHandlers(Handlers):
         except TimeoutError:
             raise NotReplicated("the nodes' histories did not answer in time; try again") from None
         finally:
-            self.waiting_count -= waits
+            self.waiting[reader] -= waits
         head = to_json(OutcomesView(f"{cluster_id}-{page.last}", page.has_gap, page.has_more, []))
         return await stream(request, [head.removesuffix("]}").encode(), *pieces, b"]}"], JSON)
+
+    def _check_room(self, reader: str) -> None:
+        """Raise ApiError if `reader` may not wait."""
+        advice = "at this node already: ask another node, or do not wait"
+        if reader and self.waiting[reader] >= WAITING_PER_TOKEN_MAX:
+            raise ApiError(503, f"{WAITING_PER_TOKEN_MAX} readers with this token wait {advice}", "too-many-readers")
+        if self.waiting.total() >= WAITING_READERS_MAX:
+            raise ApiError(503, f"{WAITING_READERS_MAX} readers wait {advice}", "too-many-readers")
 
     async def _wait_page(
         self, request: web.Request, query: OutcomesQuery, after: int | None, wanted: MailQuery
@@ -134,6 +152,8 @@ class OutcomeHandlers(Handlers):
             if query.wait and not is_behind:
                 since = max(began, await self._wait_news(request, after or 0, began + query.wait) - _EARLY_S)
             page = await self._feed.read(after, query.limit, since)
+            if caller_of(request).role == OUTCOMES:
+                page = _without_unknown_senders(page)
             pieces = await self._encode(page.events, wanted)
             patience_s = max(query.wait, SKIP_S) if page.has_more else query.wait
             if pieces or page.has_gap or loop.time() >= began + patience_s or _has_left(request):
@@ -184,6 +204,12 @@ def _index_of(cursor: str, cluster_id: str) -> int:
     if found[1] != cluster_id:
         raise ApiError(410, _OTHER_LOG, "other-cluster")
     return int(found[2])
+
+
+def _without_unknown_senders(page: FeedPage) -> FeedPage:
+    """Return `page` with a gap in place of the events that could be anybody's."""
+    known = [event for event in page.events if event.envelope is not None]
+    return page._replace(events=known, has_gap=page.has_gap or len(known) < len(page.events))
 
 
 def _is_wanted(event: OutcomeEvent, wanted: MailQuery) -> bool:

@@ -220,8 +220,8 @@ def _check_release(client: ApiClient, name: str) -> None:
     """Raise CommandError if the node is too old for `block:from`. It would only say that the name is invalid."""
     if name != BLOCK_FROM:
         return
-    answer = client.request("GET", "/v1/lists?linearizable=0")
-    if answer.status == 200 and all(one["name"] != name for one in answer.result()["lists"]):
+    answer = client.request("GET", f"/v1/lists/entries?name={name}&limit=1&linearizable=0")
+    if answer.status == 400:
         text = f"{answer.endpoint} runs an older release, without the list {name}: upgrade all nodes"
         raise CommandError(Exit.TEMPFAIL, text)
 

@@ -39,7 +39,7 @@ async def deleted(node: Daemon, sender: str = "shop@example.org", user: str = ""
 
 
 def waiting_count(node: Daemon) -> int:
-    return next(x.handlers.waiting_count for x in node.admin._routes if isinstance(x.handlers, OutcomeHandlers))
+    return next(x.handlers.waiting.total() for x in node.admin._routes if isinstance(x.handlers, OutcomeHandlers))
 
 
 def ids(page: Any) -> list[str]:

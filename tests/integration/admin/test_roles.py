@@ -8,12 +8,15 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
 
 from smtpraft.admin.caller import Caller
 from smtpraft.admin.client.exits import Exit
 from smtpraft.admin.openapi import all_handlers
 from smtpraft.admin.routes import AccessRole, Route
+from smtpraft.admin.tracing.outcomes import WAITING_PER_TOKEN_MAX
 from smtpraft.control.named_tokens import NamedToken
+from smtpraft.spool.history.feed import FeedPage, OutcomeFeed
 from smtpraft.spool.recordclient import Records
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, endpoint
@@ -105,6 +108,56 @@ async def test_helpdesk_releases_only_quarantined_mail_that_it_names(tmp_path: P
         assert [each["state"] for each in (await it.ask("/v1/queue"))[1]["messages"]] == ["held"] * 4
         assert (await it.ask("/v1/queue/release", {"ids": [free]}, token))[1]["changed"] == 1
         assert await it.changes("match=released") == [("token ann at 127.0.0.1", f"1 message released: {free}")]
+
+
+@pytest.mark.parametrize("name", ["block", "block:from"])
+async def test_helpdesk_blocks_only_addresses_and_domains(tmp_path: Path, name: str) -> None:
+    async with site(tmp_path) as it:
+        token = await it.token("ann", "helpdesk")
+        for action in ("add", "delete"):
+            for body, status in (
+                ({"name": name, "entries": ["spam@example.net", "example.com"]}, 200),
+                ({"name": name, "entries": ["spam@example.net", "192.0.2.0/24"]}, 403),
+                ({"name": name, "entries": [".example.com"]}, 403),
+                ({"name": name, "entries": ["no address"]}, 400),
+                ({"name": "allow", "entries": ["spam@example.net"]}, 403),
+            ):
+                assert (await it.ask(f"/v1/lists/{action}", body, token))[0] == status, (action, body)
+        assert (await it.ask("/v1/lists/delete", {"name": name, "all": True}, token))[0] == 403
+        assert [(await it.ask(f"/v1/lists/entries?name={x}", token=token))[0] for x in (name, "allow")] == [200, 403]
+
+
+async def test_outcomes_sees_only_the_events_of_its_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = OutcomeFeed.read
+
+    async def without_envelopes(*arguments: object) -> FeedPage:
+        page = await read(*arguments)
+        return page._replace(events=[replace(event, envelope=None) for event in page.events])
+
+    async with site(tmp_path) as it:
+        token = await it.token("shop", "outcomes")
+        own, *others = [await it.message(user=user) for user in (SHOP, "bulk@example.org", "")]
+        await it.node.client.delete([own, *others])
+        for query in ("", "user=", f"user={SHOP}", "sender=a@x.example"):
+            _, page = await it.ask(f"/v1/outcomes?{query}", token=token)
+            assert ([event["queue_id"] for event in page["events"]], page["gap"]) == ([own], False), query
+        assert (await it.ask("/v1/outcomes?user=bulk@example.org", token=token))[0] == 403
+        monkeypatch.setattr(OutcomeFeed, "read", without_envelopes)
+        _, page = await it.ask("/v1/outcomes", token=token)
+        assert (page["events"], page["gap"]) == ([], True)
+        assert len((await it.ask("/v1/outcomes"))[1]["events"]) == 3
+
+
+async def test_one_program_cannot_keep_other_readers_from_waiting(tmp_path: Path) -> None:
+    async with site(tmp_path) as it:
+        shop, other = await it.token("shop", "outcomes"), await it.token("other", "outcomes")
+        path = f"/v1/outcomes?after={(await it.ask('/v1/outcomes'))[1]['next']}&wait="
+        readers = [asyncio.create_task(it.ask(f"{path}60", token=shop)) for _ in range(WAITING_PER_TOKEN_MAX + 1)]
+        (refused,), waiting = await asyncio.wait(readers, timeout=LIMIT_S, return_when=asyncio.FIRST_COMPLETED)
+        assert refused.result()[1]["code"] == "too-many-readers"
+        assert (await it.ask(f"{path}0.01", token=other))[0] == 200
+        await it.node.client.delete([await it.message(user=SHOP)])
+        assert {len(page["events"]) for _, page in await asyncio.gather(*waiting)} == {1}
 
 
 async def test_no_route_of_helpdesk_shows_a_text(tmp_path: Path) -> None:
