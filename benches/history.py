@@ -1,11 +1,12 @@
-"""What the history costs, and how fast it is searched: `python -m benches.history cost | search | relay`.
+"""What the history costs, and how fast it is searched: `python -m benches.history cost|index|search|relay`.
 
     cost     processor time per message of applying ordinary mail on one node, with and without the history
+    index    writes the history of a million messages directly, then times searches by sender, `From:` and key
     search   sends a million messages through three nodes, then times searches and counts the elections
     relay    the real-mail row `relay`, with the history on and off in turn: half an hour; needs what
              `make bench-peers` needs
 
-In `cost` and `search`, every message has its own Message-ID, sender and recipient, which is the worst for the index.
+Except in `relay`, every message has its own Message-ID, sender, author and recipient, which is the worst for the index.
 """
 
 from __future__ import annotations
@@ -35,9 +36,14 @@ from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.config import HistorySettings
 from smtpraft.spool import commands
+from smtpraft.spool.history.accepted import append_journal, find_accepted
+from smtpraft.spool.history.archive import Archive
 from smtpraft.spool.history.keeper import DiskLimits, HistoryKeeper
+from smtpraft.spool.history.scanning import NEWEST, Scan
+from smtpraft.spool.history_journal import JournalBatch, JournalRecord
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.types import Envelope, Outcome, RecipientState, Result, id_of_entry
+from smtpraft.spool.selection import MailQuery
+from smtpraft.spool.types import ORDINAL_BITS, Envelope, HeaderSummary, Outcome, RecipientState, Result, id_of_entry
 from smtpraft.tools.bench.cluster import BenchCluster
 from smtpraft.tools.bench.figures import Figures
 from smtpraft.tools.bench.suite import BenchPlan
@@ -58,20 +64,30 @@ def mail_of(number: int) -> tuple[str, str, str]:
     return f"bounce-{number}@example.org", f"user{number}@domain{number % 1000}.example", f"<{unique:x}@example.org>"
 
 
+def author_of(number: int) -> str:
+    """Return the address in the `From:` of a message."""
+    return f"billing{number}@shop{number % 1000}.example"
+
+
+def _envelope(number: int, key: str = "") -> Envelope:
+    sender, recipient, message_id = mail_of(number)
+    return Envelope(
+        sender,
+        (recipient,),
+        client_host="192.0.2.1",
+        helo="mail.example.org",
+        trace=f"5f1c09e2-{number:x}",
+        message_id=message_id,
+        summary=HeaderSummary(author_of(number), key),
+    )
+
+
 def _batches(count: int) -> Iterator[Batch]:
     """Yield the log of `count` messages that are accepted and delivered."""
     index, payloads = 1, [entry_format.encode_open(bytes(entry_format.NONCE_BYTES), NODE)]
     outcomes: list[Outcome] = []
     for number in range(1, count + 1):
-        sender, recipient, message_id = mail_of(number)
-        mail = Envelope(
-            sender,
-            (recipient,),
-            client_host="192.0.2.1",
-            helo="mail.example.org",
-            trace=f"5f1c09e2-{number:x}",
-            message_id=message_id,
-        )
+        mail = _envelope(number)
         at = index + len(payloads)
         payloads.append(entry_format.encode_command(1, at, at, commands.encode_accept(mail, [b"text"])))
         reply, server = f"250 2.0.0 Ok: queued as {number:X}", "mx.example.net[192.0.2.25]"
@@ -127,6 +143,40 @@ def cost(directory: Path, count: int) -> None:
     print(f"the history takes {on_us - off_us:.1f} µs and {size_bytes:.0f} bytes a message")
 
 
+def index(directory: Path, count: int) -> None:
+    """Time only what differs between the kinds of search: one node's scan of its archive."""
+    settings = HistorySettings()
+    archive = Archive(directory, settings.keep_s * 1000, settings.max_bytes, print)
+    archive.open()
+    for first in range(1, count + 1, BATCH_MESSAGES):
+        numbers = range(first, min(first + BATCH_MESSAGES, count + 1))
+        headers = (commands.encode_header(commands.accept_header(_envelope(each, f"key-{each}"))) for each in numbers)
+        records = [
+            JournalRecord(commands.ACCEPT, number << ORDINAL_BITS, number, NODE, header)
+            for number, header in zip(numbers, headers, strict=True)
+        ]
+        append_journal(archive, JournalBatch(first, numbers[-1], first, numbers[-1], records))
+    times_ms: dict[str, list[float]] = {}
+    for number in random.Random(1).sample(range(1, count + 1), 10 * SEARCHES):
+        sender, author = mail_of(number)[0], author_of(number)
+        queries = [
+            ("sender=", MailQuery(sender=sender)),
+            ("q=sender", MailQuery(any_address=sender, any_message_id=f"<{sender}>", any_key=sender)),
+            ("q=From:", MailQuery(any_address=author, any_message_id=f"<{author}>", any_key=author)),
+            ("key=", MailQuery(key=f"key-{number}")),
+        ]
+        for name, wanted in random.Random(number).sample(queries, len(queries)):
+            began_s = time.monotonic()
+            found, _ = find_accepted(archive, Scan(wanted, NEWEST, 20))
+            archive.end_reading()
+            times_ms.setdefault(name, []).append((time.monotonic() - began_s) * 1000)
+            assert [position.number for position in found] == [number << ORDINAL_BITS], wanted
+    for name, each in sorted(times_ms.items()):
+        print(f"{name:10} median {statistics.median(each):6.1f} ms, slowest {max(each):6.1f} ms")
+    print(f"{count} acceptances take {archive.size_bytes / count:.0f} bytes each")
+    archive.close()
+
+
 async def _send(ports: Sequence[int], count: int) -> None:
     numbers = iter(range(count))
 
@@ -136,7 +186,7 @@ async def _send(ports: Sequence[int], count: int) -> None:
         await reader.readuntil(b"250 HELP\r\n")
         for number in numbers:
             sender, recipient, message_id = mail_of(number)
-            text = f"Message-ID: {message_id}\r\nDate: today\r\n\r\ntext\r\n"
+            text = f"Message-ID: {message_id}\r\nDate: today\r\nFrom: {author_of(number)}\r\n\r\ntext\r\n"
             writer.write(f"MAIL FROM:<{sender}>\r\nRCPT TO:<{recipient}>\r\nBDAT {len(text)} LAST\r\n{text}".encode())
             for _ in range(3):
                 reply = await reader.readline()
@@ -155,10 +205,12 @@ def search(directory: Path, count: int) -> None:
         cluster.wait_delivered()
         changes = cluster.leader_changes()
         client = ApiClient([f"127.0.0.1:{cluster.find_leader().admin_port}"], timeout_s=30)
-        chosen = [mail_of(number) for number in random.Random(1).sample(range(count), SEARCHES)]
+        numbers = random.Random(1).sample(range(count), SEARCHES)
+        chosen = list(map(mail_of, numbers))
         queries = {
             "Message-ID": (1, [{"message_id": message_id} for _, _, message_id in chosen]),
             "sender": (1, [{"sender": sender} for sender, _, _ in chosen]),
+            "From:": (1, [{"q": author_of(number)} for number in numbers]),
             "recipient": (1, [{"recipient": recipient} for _, recipient, _ in chosen]),
             "unknown address": (0, [{"q": "x" + recipient} for _, recipient, _ in chosen]),
             "domain, first page": (min(20, count // 1000), [{"domain": to.partition("@")[2]} for _, to, _ in chosen]),
@@ -211,10 +263,11 @@ def _median_with_interval(samples: Sequence[float]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=("cost", "search", "relay"))
+    runs = {"cost": (cost, 150_000), "index": (index, 1_000_000), "search": (search, 1_000_000), "relay": (relay, 40)}
+    parser.add_argument("what", choices=runs)
     parser.add_argument("--count", type=int, help="messages, a multiple of 3000 for cost; for relay, passes")
     arguments = parser.parse_args()
-    run, count = {"cost": (cost, 150_000), "search": (search, 1_000_000), "relay": (relay, 40)}[arguments.what]
+    run, count = runs[arguments.what]
     with tempfile.TemporaryDirectory(prefix="smtpraft-history-") as directory:
         run(Path(directory), arguments.count or count)
 

@@ -54,10 +54,13 @@ cdef enum:
     KEYED_ACCEPT_FIELDS = 18
     MARKED_VERSION = 8
     MARKED_ACCEPT_FIELDS = 19
+    SUMMARY_VERSION = 9
+    SUMMARY_ACCEPT_FIELDS = 20
     FINGERPRINT_BYTES = 16
     DSN_FIELDS = 3
     PROVENANCE_FIELDS = 4
     EXPANSION_FIELDS = 3
+    SUMMARY_FIELDS = 3
     FLAG_8BITMIME = 2
     FLAG_EXTRAS = 16
     FLAG_KEYED = 4096
@@ -70,6 +73,9 @@ cdef enum:
 
     # The `Message-ID:` field: `protocols/mail/messageid.py`.
     FIELD_ID_BYTES_MAX = 500
+
+    # The `From:` field: `smtp/header_summary.py`.
+    PLAIN_FROM_BYTES_MAX = 300
 
     # The state digest and the history: `spool/digest.py`, `spool/queue.py` and `spool/database/store.py`.
     POINT_INTERVAL = 64

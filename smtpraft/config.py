@@ -70,6 +70,8 @@ SERVICE: Final = msgspec.Meta(extra={"service_level": Feature.SERVICE})
 """The annotation of a setting of the service. If the cluster has a document, only that sets it, and without a restart.
 All other settings are the node's own. A setting that a later release adds needs a mark with that release's level."""
 
+SERVICE_WITH_AUTHORS: Final = msgspec.Meta(extra={"service_level": Feature.AUTHORS})
+
 
 class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[node]`: this node's name and data directory."""
@@ -286,6 +288,9 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     hide_client_address: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: the `Received:` line of a logged-in user's mail has neither the client's IP address nor its EHLO name.
     The log and the queue keep both."""
+    record_subjects: Annotated[bool, RELOADABLE, SHARED, SERVICE_WITH_AUTHORS] = False
+    """`true`: the [history](queue.md#personal-data) keeps the first 200 bytes of each new message's subject. The roles
+    `helpdesk` and `operate` see them."""
     blocklists: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
     """Zones of [DNS block lists](filters.md#block-lists). A listed stranger gets 554."""
     sender_domain_check: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False

@@ -6,12 +6,13 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from itertools import chain, repeat
 from typing import Annotated, Final, Literal
 
 from aiohttp import web
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.json import Decoder
 from msgspec.structs import asdict, replace
 
 from smtpraft.admin.answers import ApiError, stream, to_json
@@ -30,6 +31,7 @@ from smtpraft.admin.requests import (
 )
 from smtpraft.admin.routes import ALL_NODES_S, ANSWER_S, JSON, AccessRole, Handlers, WaitSettings, get, post
 from smtpraft.admin.tracing.search import FilterView
+from smtpraft.admin.tracing.summary import summary_view
 from smtpraft.admin.views import Cursor, MessageView, doc
 from smtpraft.spool import commands
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
@@ -37,7 +39,15 @@ from smtpraft.spool.database.listing import Listing
 from smtpraft.spool.history.scanning import NEWEST, Position
 from smtpraft.spool.history.search import RESULTS_MAX, MailSearch
 from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery, why_skipped
-from smtpraft.spool.types import NUMBER_END, MessageId, MessageNotFound, id_of_number, number_of, parse_message_id
+from smtpraft.spool.types import (
+    NO_SUMMARY,
+    NUMBER_END,
+    MessageId,
+    MessageNotFound,
+    id_of_number,
+    number_of,
+    parse_message_id,
+)
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +65,24 @@ def _optional_number(text: str) -> int | UnsetType | None:
 _SAY_WHAT: Final = f'send {{"ids": [1 to {IDS_MAX} queue ids]}} or {{"all": true}}'
 _FLAG: Final = FieldRule("$name must be true or false")
 _POSITION: Final = FieldRule("$name must be a queue id from the previous response")
+_Details = Annotated[
+    Literal["0", "1"], doc("1: add `header_from`, `key` and `subject`, from this node's history."), IGNORE_INVALID
+]
+
+
+class _Listed(Struct):
+    """The part of a message's JSON that names it."""
+
+    id: str
+
+
+_decode_listed: Final = Decoder(_Listed).decode
+
+
+class MessageQuery(ReadQuery, kw_only=True):
+    """The query for one message."""
+
+    details: _Details = "0"
 
 
 class QueueQuery(FilterView, kw_only=True):
@@ -79,6 +107,7 @@ class QueueQuery(FilterView, kw_only=True):
         | UnsetType
     ) = UNSET
     total: Annotated[Literal["0", "1"], doc("1: also count all messages that match."), IGNORE_INVALID] = "0"
+    details: _Details = "0"
 
     @property
     def is_linearizable(self) -> bool:
@@ -143,7 +172,7 @@ class QueueHandlers(Handlers):
         serves: Callable[[str], bool] = lambda domain: False,
         wait_settings: WaitSettings | None = None,
     ) -> None:
-        """`search` finds the messages with a Message-ID, which the queue does not store.
+        """`search` finds the messages with a Message-ID, and has their summaries: the queue stores neither.
 
         `serves` is True for a local domain: only those have aliases.
         """
@@ -178,9 +207,22 @@ class QueueHandlers(Handlers):
                 if query.total == "1":
                     more += b', "total": %d' % sum([len(part) async for part, _ in self._select(wanted, 0, before)])
         following = b"null" if found.following is None else b'"%s"' % found.following.encode()
-        pieces = [*chain.from_iterable(zip(repeat(b", "), found.messages))][1:]  # megabytes: copy none here
+        messages = await self._with_details(request, found.messages) if query.details == "1" else found.messages
+        pieces = [*chain.from_iterable(zip(repeat(b", "), messages))][1:]  # megabytes: copy none here
         end = b'], "next": %s, "time": %.3f%s}' % (following, time.time(), more)
         return await stream(request, [b'{"messages": [', *pieces, end], JSON)
+
+    async def _with_details(self, request: web.Request, messages: Sequence[bytes]) -> list[bytes]:
+        """Add the fields of `SummaryView` to the JSON of each message. That may be megabytes, so a thread does it."""
+        sees_subjects = caller_of(request).sees_subjects
+        numbers = await asyncio.to_thread(lambda: [number_of(_decode_listed(message).id) for message in messages])
+        summaries = await self._search.summaries(numbers) if self._search and numbers else {}
+
+        def extended(message: bytes, number: int) -> bytes:
+            view = summary_view(summaries.get(number, NO_SUMMARY), sees_subjects=sees_subjects)
+            return b"%b, %b" % (message.removesuffix(b"}"), to_json(view).removeprefix("{").encode())
+
+        return await asyncio.to_thread(list, map(extended, messages, numbers))
 
     async def _filtered(
         self, wanted: MailQuery, after: MessageId | None, before: int, limit: int, recipients_max: int
@@ -225,11 +267,13 @@ class QueueHandlers(Handlers):
         return numbers[::-1]
 
     @get("/v1/queue/{id}", AccessRole.READ, parameters=QUEUE_ID, answers={200: {JSON: MessageView}}, errors=(404,))
-    async def get_message(self, request: web.Request, query: ReadQuery) -> web.Response:
+    async def get_message(self, request: web.Request, query: MessageQuery) -> web.Response:
         """Get one queued message."""
         message = await self._client.shown(message_id(request), linearizable=query.is_linearizable)
         if message is None:
             raise MessageNotFound
+        if query.details == "1":
+            (message,) = await self._with_details(request, [message])
         return web.Response(body=message, content_type=JSON)
 
     @get(

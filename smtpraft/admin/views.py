@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 QUEUE_STATES: Final = ("queued", "deferred", "held")
 
@@ -27,6 +27,9 @@ def choices(*values: str) -> Meta:
 
 Time = Annotated[float, doc("Seconds since 1970.")]
 Cursor = Annotated[str | None, doc("Send this as `after` to get the next page. null on the last page.")]
+HeaderFrom = Annotated[str | None, doc("The first address in `From:`; null if it is `sender`, unclear or unknown.")]
+Key = Annotated[str | None, doc("The `Idempotency-Key:` of a trusted client, without `; any-text`.")]
+Subject = Annotated[str | None, doc("Only with `smtp.record_subjects`, and for the roles `helpdesk` and `operate`.")]
 DiskStateName = Annotated[str, choices("ok", "slow", "full", "read-only")]
 
 
@@ -56,7 +59,7 @@ class RecipientView(Struct):
 
 
 class MessageView(Struct):
-    """A queued message, without its content."""
+    """A queued message, without its content. `header_from`, `key` and `subject` come only with `details=1`."""
 
     id: Annotated[str, doc("The queue id.")]
     index: Annotated[int, doc("The index of the log entry that created the message.")]
@@ -82,3 +85,6 @@ class MessageView(Struct):
     last_reply: str | None
     recipient_count: Annotated[int, doc("The number of all recipients, even if the request asked for fewer.")]
     recipients: list[RecipientView]
+    header_from: HeaderFrom | UnsetType = UNSET
+    key: Key | UnsetType = UNSET
+    subject: Subject | UnsetType = UNSET

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import cache
-from itertools import islice
+from itertools import compress, islice
 from typing import Final, TextIO
 from urllib.parse import urlencode
 
@@ -48,8 +48,10 @@ _DONE: Final = {
     "flush": "Scheduled for immediate delivery",
 }
 _TEXT_FILTERS: Final = ("message_id", "sender", "recipient", "domain", "user", "client", "state")
+_SUMMARY: Final = {"header_from": "From", "key": "Key", "subject": "Subject"}
 _TIME_FILTERS: Final = ("since", "until")
 _PROBE: Final = {"limit": "1", "recipients": "0"}  # of the list, whose answer has `time` after release 0.2.0
+_DETAILS: Final = {"details": "1"}
 _SKIPPED: Final = {  # by `held_as`: the words for such messages, and the option that releases them
     "quarantined": ("in quarantine", "--state quarantined"),
     "poison": ("held as poison", "--state poison"),
@@ -102,10 +104,19 @@ def _moment(option: str, text: str, now: Callable[[], float]) -> float:
     return max(at, 0.001)
 
 
-def list_messages(client: ApiClient, arguments: Namespace) -> int:
-    """Print the queue as `postqueue -p` does, as a table, or as `postqueue -j` does (one JSON object a line)."""
+def summary_lines(message: Mapping[str, object]) -> list[str]:
+    """Return a printable line for each of `From:`, key and subject that the API has given for a message."""
+    return [f"{label}: {printable(str(message[name]))}" for name, label in _SUMMARY.items() if message.get(name)]
+
+
+def list_messages(client: ApiClient, arguments: Namespace, *, details: bool = True) -> int:
+    """Print the queue as `postqueue -p` does, as a table, or as `postqueue -j` does (one JSON object a line).
+
+    `details` adds `From:`, key and subject.
+    """
     filters = filters_of(arguments, client)
-    count = _print_messages(client.queue(arguments.limit, filters), arguments, is_filtered=bool(filters))
+    found = client.queue(arguments.limit, filters, details=details)
+    count = _print_messages(found, arguments, is_filtered=bool(filters))
     if count == arguments.limit:
         answer, _ = client.read("/v1/queue", filters | {"limit": "1", "recipients": "0", "total": "1"})
         total = answer.result_or_empty().get("total")
@@ -129,26 +140,34 @@ def _print_messages(found: Iterable[Json], arguments: Namespace, *, is_filtered:
         for message in messages:
             print(as_json(_postqueue_json(message)))
     elif arguments.write_out == "table":
-        rows = [
-            (
-                message["id"],
-                message["state"],
-                message["owner"] or "-",
-                message["size_bytes"],
-                _when(message["arrival_time"]),
-                printable(str(message["sender"]) or "<>"),
-                len(_list(message, "recipients")),
-                message["attempts"],
-                _when(message["next_attempt"]),
-                printable(str(message["last_reply"] or "")),
-            )
-            for message in messages
-        ]
-        headers = ("ID", "STATE", "OWNER", "SIZE", "ARRIVED", "SENDER", "RCPTS", "TRIES", "NEXT", "LAST REPLY")
-        print_rows(headers, rows, "table")
+        _print_table(messages)
     else:
         _print_postqueue(messages, "No message in the queue matches" if is_filtered else "Mail queue is empty")
     return count
+
+
+def _print_table(messages: Iterable[Json]) -> None:
+    """The columns for `From:`, key and subject appear only if a message has a value for them."""
+    rows = [
+        (
+            message["id"],
+            message["state"],
+            message["owner"] or "-",
+            message["size_bytes"],
+            _when(message["arrival_time"]),
+            message["sender"] or "<>",
+            len(_list(message, "recipients")),
+            message["attempts"],
+            _when(message["next_attempt"]),
+            message["last_reply"] or "",
+            *(message.get(name) or "" for name in _SUMMARY),
+        )
+        for message in messages
+    ]
+    always = ("ID", "STATE", "OWNER", "SIZE", "ARRIVED", "SENDER", "RCPTS", "TRIES", "NEXT", "LAST REPLY")
+    headers = (*always, *map(str.upper, _SUMMARY.values()))
+    shown = [at < len(always) or any(row[at] for row in rows) for at in range(len(headers))]
+    print_rows([*compress(headers, shown)], [[*compress(row, shown)] for row in rows], "table")
 
 
 def _print_postqueue(messages: Iterable[Json], if_none: str) -> None:
@@ -172,6 +191,8 @@ def _print_postqueue(messages: Iterable[Json], if_none: str) -> None:
             if recipient["last_reply"]:
                 print(f"{'(' + printable(str(recipient['last_reply'])) + ')':>{len(_HEADER)}}")
             print(f"{'':43} {printable(str(recipient['address']))}")
+        for line in summary_lines(message):  # scripts for `postqueue -p` skip lines in parentheses
+            print(f"{'':43} ({line})")
         print()
     if count:
         print(f"-- {(size_bytes + 1023) // 1024} Kbytes in {count} Request{'' if count == 1 else 's'}.")
@@ -204,7 +225,7 @@ def _postqueue_json(message: Json) -> Json:
 
 def show(client: ApiClient, arguments: Namespace) -> int:
     """Print one message's envelope and state, with `--body` its content too."""
-    answer, stale = client.read(f"/v1/queue/{_checked_id(arguments.id)}")
+    answer, stale = client.read(f"/v1/queue/{_checked_id(arguments.id)}", _DETAILS)
     if stale:
         warn_stale(answer)
     if answer.status == 404:
@@ -222,6 +243,8 @@ def show(client: ApiClient, arguments: Namespace) -> int:
             print(f"held_as: {printable(str(held_as))}{f' ({_NOTIFYING})' if held_as == 'notifying' else ''}")
         print(f"arrival_time: {_when(message['arrival_time'])}")
         print(f"sender: {printable(str(message['sender']))}")
+        for name in filter(message.get, _SUMMARY):
+            print(f"{name}: {printable(str(message[name]))}")
         for recipient in _list(message, "recipients"):
             assert isinstance(recipient, dict)
             print(f"recipient: {printable(str(recipient['address']))}")
@@ -332,13 +355,16 @@ def _dry_run(client: ApiClient, arguments: Namespace, filters: dict[str, str], i
 
     def with_ids(checked: Iterable[str]) -> Iterator[Json]:
         for text in checked:
-            answer, _ = client.read(f"/v1/queue/{text}")
+            answer, _ = client.read(f"/v1/queue/{text}", _DETAILS)
             if answer.status == 404:
                 unknown.append(text)
             else:
                 yield answer.result()
 
-    messages = client.queue(None, filters) if ids is None else with_ids(dict.fromkeys(map(_checked_id, ids)))
+    if ids is None:
+        messages = client.queue(None, filters, details=True)
+    else:
+        messages = with_ids(dict.fromkeys(map(_checked_id, ids)))
     skipped: Counter[str] = Counter()
     if arguments.action == "release" and filters:
         messages = _releasable(messages, filters, skipped)

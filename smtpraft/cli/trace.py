@@ -12,7 +12,7 @@ from typing import Any, Final
 from smtpraft.admin.client.api import ApiClient, HttpResponse, Result, require_filters
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import print_json, print_rows, printable
-from smtpraft.cli.queue import checked_text, filters_of
+from smtpraft.cli.queue import checked_text, filters_of, summary_lines
 
 RESULTS_PER_REQUEST: Final = 200
 _WORD: Final = re.compile(r"[^\W\d]+")
@@ -46,6 +46,8 @@ def where(client: ApiClient, arguments: Namespace) -> int:
 def trace(client: ApiClient, arguments: Namespace) -> int:
     """Print the story of the message with an id, or those of the mail that a search finds."""
     filters = filters_of(arguments, client)
+    if arguments.idempotency_key is not None:
+        filters["key"] = checked_text("--idempotency-key", arguments.idempotency_key)
     if arguments.id is None and not filters:
         raise CommandError(Exit.USAGE, "say what to find: an id, a Message-ID, an address, or a filter such as --since")
     if not filters and not arguments.id.strip():
@@ -83,6 +85,8 @@ def _trace_one(found: dict[str, Any], style: str) -> int:
     print(
         f"{found['id']} is entry {found['index']}; synced on {', '.join(found['synced_on']) or 'no node that answers'}"
     )
+    for line in summary_lines(found):
+        print(line)
     _print_steps(found["steps"], style)
     return Exit.OK
 
@@ -114,6 +118,7 @@ def _heading(result: dict[str, Any]) -> list[str]:
     return [
         "  ".join(filter(None, (result["id"], result["state"], result["message_id"]))),
         f"from <{result['sender']}>{f' to {recipients}' if recipients else ''}{size}",
+        *summary_lines(result),
         *([f"for {about} only; for all: smtpraft trace {result['id']}"] if (about := result.get("about")) else []),
     ]
 

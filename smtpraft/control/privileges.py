@@ -22,6 +22,7 @@ TOKEN_SETTINGS: Final = frozenset(
         *("smtp.hide_client_address", "smtp.blocklists", "smtp.sender_checks", "smtp.authserv_id", "smtp.greylist_s"),
         *("smtp.user_recipients_per_hour", "smtp.client_recipients_per_hour", "smtp.unlimited_users"),
         "smtp.sender_domain_check",
+        "smtp.record_subjects",
         "smtp.rules",
         "auth.default_domain",
         *("smtp.recipient_delimiter", "smtp.mx_logins", "smtp.submission_relay"),

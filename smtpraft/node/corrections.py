@@ -26,8 +26,9 @@ from smtpraft.policy.rules.queued import AddressRules
 from smtpraft.protocols.mail.mailbox import canonical_address, split
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.command import original_recipient
+from smtpraft.smtp.header_summary import summary_of
 from smtpraft.smtp.state import ENVELOPE_BYTES_MAX
-from smtpraft.smtp.trace import message_id_of
+from smtpraft.smtp.trace import message_id_of, scanned_header
 from smtpraft.spool.bulk import DEADLINE_S
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.commands import FINGERPRINT_BYTES, envelope_bytes
@@ -67,13 +68,15 @@ class Corrections:
         serves: Callable[[str], bool],
         rules: AddressRules,
         level: Callable[[], int],
+        records_subjects: Callable[[], bool],
     ) -> None:
-        """`serves` is True for a local domain."""
+        """`serves` is True for a local domain. `records_subjects` returns the setting `smtp.record_subjects`."""
         self._client = client
         self._recipients = recipients
         self._serves = serves
         self._rules = rules
         self._level = level
+        self._records_subjects = records_subjects
         self._tasks = Tasks(log, vital=False)
         self._one_release = asyncio.Lock()
         self._large = asyncio.Semaphore(1)
@@ -130,6 +133,9 @@ class Corrections:
             except MessageNotFound:
                 return False
             envelope = replace(envelope, trace=info.id, message_id=message_id_of(content))
+            if self._level() >= Feature.AUTHORS:  # only mail of trusted clients is kept, so its key counts
+                summary = summary_of(scanned_header(content), with_key=True, with_subject=self._records_subjects())
+                envelope = replace(envelope, summary=summary.beside(info.sender))
             queued = await self._client.accept(envelope, content, deadline_s=DEADLINE_S)
             await self._client.delete([info.id])
         log.info("kept message released to corrected addresses id=%s queued_as=%s", info.id, queued)

@@ -187,7 +187,14 @@ class MailService(Generic[_Server_co]):
         recipients = self.accounts.people.recipients
         assert recipients is not None
         self._rules = AddressRules(config.smtp, self.lists.index, self.accounts.book.main_addresses)
-        self._corrections = Corrections(client, recipients, self.accounts.book.serves, self._rules, view.level)
+        self._corrections = Corrections(
+            client,
+            recipients,
+            self.accounts.book.serves,
+            self._rules,
+            view.level,
+            lambda: self.smtp.settings.record_subjects,
+        )
         client.use_corrector(self._corrections)
         services = DeliveryServices(
             client=client,

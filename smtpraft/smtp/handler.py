@@ -36,16 +36,17 @@ from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted, naming_author
 from smtpraft.smtp.fastpath_limits import DomainVerdict, FastPathLimits
 from smtpraft.smtp.gate import SUPERSEDED, GateState, SessionGate
+from smtpraft.smtp.header_summary import summary_of
 from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, STRANGER, AcceptanceLimits, IpAddress, RelayPolicy, Rights
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction, further_aliases, note_overlap
 from smtpraft.smtp.statistics import SmtpStatistics
-from smtpraft.smtp.trace import DateLine, message_id_of, protocol_of, received_line
+from smtpraft.smtp.trace import DateLine, message_id_of, protocol_of, received_line, scanned_header
 from smtpraft.spool.client import Submission
 from smtpraft.spool.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
 from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, log_event, with_verdicts
-from smtpraft.spool.types import DsnRequest, Envelope, Expansion, MessageId, Provenance
+from smtpraft.spool.types import NO_SUMMARY, DsnRequest, Envelope, Expansion, HeaderSummary, MessageId, Provenance
 
 if TYPE_CHECKING:
     from smtpraft.smtp.external.process import FilterProcess
@@ -301,6 +302,17 @@ class MailHandler:
         """True if the log entry of a message with DSN parameters has a `Provenance`. The fast path asks too."""
         return self._services.level() >= Feature.PROVENANCE
 
+    def keeps_summary(self) -> bool:
+        """True if a message's log entry may have a `HeaderSummary`. The fast path asks too."""
+        return self._services.level() >= Feature.AUTHORS
+
+    def summary_for(self, client: Client, content: list[bytes]) -> HeaderSummary:
+        """Return what the history keeps of a message's header. A stranger's key does not count: see `RepeatKey`."""
+        if not self.keeps_summary():
+            return NO_SUMMARY
+        header = scanned_header(content)
+        return summary_of(header, with_key=client.rights.relay, with_subject=self._settings.record_subjects)
+
     def record_refusal(
         self, client: Client, envelope: Transaction, stage: str, reply: str, rule: str, address: str = ""
     ) -> None:
@@ -349,6 +361,7 @@ class MailHandler:
                 size_bytes=envelope.size_bytes,
                 sender_results=envelope.sender_results,
                 rules=envelope.rules[:RULES_NAMED_MAX],
+                summary=envelope.summary.beside(sender),
             )
             self._services.record_refusal(encode_refusal(refusal))
         except Exception:  # the reply must not depend on the history
@@ -543,6 +556,7 @@ class MailHandler:
             rules=envelope.rules[:RULES_NAMED_MAX] if has_verdicts else (),
             fingerprint=envelope.fingerprint,
             provenance=_provenance(envelope) if has_provenance else None,
+            summary=envelope.summary.beside(envelope.mail_from or ""),
         )
         deadline_s = self._settings.commit_timeout_s + envelope.size_bytes // COMMIT_BYTES_PER_S
         reception = Reception(self, session, envelope, trace, mail, content, deadline_s)

@@ -718,6 +718,7 @@ class SmtpSession(ClientConnection):
         self._start_wait(self._commit_limit_s(envelope))
         self._dot_at = monotonic()
         self._enter(SUBMITTING)
+        envelope.summary = self._handler.summary_for(self.session, envelope.content_blocks)
         checks = self._chain.message
         if self._handler.is_gated and self._host.gate.view.has_document:
             checks = (self._handler.gate_check.message, *checks)

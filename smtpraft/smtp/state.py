@@ -19,6 +19,7 @@ from smtpraft.protocols.mail.mailbox import canonical_local_part, original_addre
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import original_recipient
 from smtpraft.smtp.policy import IpAddress, Rights, address_literal
+from smtpraft.spool.types import NO_SUMMARY, HeaderSummary
 
 BEHIND_WAIT_S: Final = (
     60.0  # beyond the commit deadline, on a node that is catching up: a closed session is a duplicate
@@ -171,6 +172,8 @@ class Transaction(Envelope):
 
     message_id = ""
     """The `Message-ID:` field, once the content is complete."""
+    summary: HeaderSummary = NO_SUMMARY
+    """Set at the final dot, before filters and rules change the header."""
 
     fingerprint = b""
     """Set by `RepeatKey` if the message has a key against repeats."""

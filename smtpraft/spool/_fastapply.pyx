@@ -139,6 +139,8 @@ cdef inline bint read_accept_header(
         at = fields_at(at, end, fmt.KEYED_ACCEPT_FIELDS)
     elif version == fmt.MARKED_VERSION:
         at = fields_at(at, end, fmt.MARKED_ACCEPT_FIELDS)
+    elif version == fmt.SUMMARY_VERSION:
+        at = fields_at(at, end, fmt.SUMMARY_ACCEPT_FIELDS)
     else:
         return False
     at = array_at(text_at(at, end, &row.sender), end, &count)
@@ -169,6 +171,8 @@ cdef inline bint read_accept_header(
         at = fingerprint_at(at, end, &row.fingerprint)
     if version >= fmt.MARKED_VERSION:
         at = provenance_at(at, end, &row.provenance)
+    if version >= fmt.SUMMARY_VERSION:
+        at = summary_at(at, end)
     if row.dsn.size or row.provenance.size:
         row.flags |= fmt.FLAG_EXTRAS
     return at == end
@@ -197,9 +201,11 @@ cdef const uint8_t *fingerprint_at(const uint8_t *at, const uint8_t *end, Span *
 
 
 cdef const uint8_t *provenance_at(const uint8_t *start, const uint8_t *end, Span *span) noexcept:
-    """Read the `Provenance` of a message that replaces no other."""
+    """Read the `Provenance` of a message that replaces no other, or nil."""
     cdef uint64_t count = 0, replaces = 0, _
     cdef Text address
+    if start != NULL and start < end and start[0] == NIL:
+        return start + 1
     cdef const uint8_t *at = array_at(fields_at(start, end, fmt.PROVENANCE_FIELDS), end, &count)
     for _ in range(count):
         at = ordinals_at(text_at(fields_at(at, end, fmt.EXPANSION_FIELDS), end, &address), end)
@@ -208,6 +214,15 @@ cdef const uint8_t *provenance_at(const uint8_t *start, const uint8_t *end, Span
         at += 1
     at = fields_at(number_at(ordinals_at(at, end), end, &replaces), end, 0)  # copies, replaces and settled
     return NULL if replaces else note_span(start, at, span)
+
+
+cdef inline const uint8_t *summary_at(const uint8_t *at, const uint8_t *end) noexcept:
+    """Read a `HeaderSummary`. Its subject may have any bytes."""
+    cdef Text detail
+    at = text_at(text_at(fields_at(at, end, fmt.SUMMARY_FIELDS), end, &detail), end, &detail)  # header_from and key
+    if at == NULL or end - at < 2 or at[0] != SHORT_BINARY or at[1] > end - at - 2:
+        return NULL
+    return at + 2 + at[1]
 
 
 cdef const uint8_t *ordinals_at(const uint8_t *at, const uint8_t *end) noexcept:

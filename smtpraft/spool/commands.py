@@ -14,7 +14,8 @@ an offset into the command, and applying a command does not parse it.
                     version 5 also the results of the sender
                     checks, and the names of the rules that acted;
                     in version 7 also its fingerprint; in version 8
-                    also its `Provenance`
+                    also its `Provenance`; in version 9 also its
+                    `HeaderSummary`
     CHUNK           upload id, number from 0                       a part of a message
     FORGET_UPLOAD   upload id                                      -
     OUTCOMES        outcomes; each with its bounce's length        the bounces, one after the other
@@ -46,7 +47,7 @@ KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those af
 EXPIRE_KEPT have 6, and all others 1.
 ACCEPT also exists in version 3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT
 and OUTCOMES also exist in version 4, which a cluster uses from level 3 on. Version 5 of ACCEPT is only for mail that
-has one of its fields, and so are versions 7 and 8.
+has one of its fields, and so are versions 7, 8 and 9.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
 level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3, version 5 from level 4, and so on.
 
@@ -65,10 +66,12 @@ import msgspec
 
 from smtpraft.spool.types import (
     CHUNK_BYTES,
+    NO_SUMMARY,
     ORDINAL_MAX,
     DsnRequest,
     Envelope,
     Forwarded,
+    HeaderSummary,
     Outcome,
     Provenance,
     RecipientState,
@@ -194,6 +197,11 @@ class KeyedAcceptHeader(JudgedAcceptHeader, array_like=True, frozen=True, gc=Fal
 
 class MarkedAcceptHeader(KeyedAcceptHeader, array_like=True, frozen=True, gc=False):
     provenance: Provenance | None = None
+
+
+class SummaryAcceptHeader(MarkedAcceptHeader, array_like=True, frozen=True, gc=False):
+    summary: HeaderSummary = NO_SUMMARY
+    """For the history. The queue does not store it."""
 
 
 class ChunkHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -364,6 +372,7 @@ _FULL_VERSION: Final = 4
 _JUDGED_VERSION: Final = 5
 _KEYED_VERSION: Final = 7
 _MARKED_VERSION: Final = 8
+_SUMMARY_VERSION: Final = 9
 _ACCEPT_VERSIONS: Final = {
     AcceptHeader: 1,
     AcceptMoreHeader: _MORE_VERSION,
@@ -371,6 +380,7 @@ _ACCEPT_VERSIONS: Final = {
     JudgedAcceptHeader: _JUDGED_VERSION,
     KeyedAcceptHeader: _KEYED_VERSION,
     MarkedAcceptHeader: _MARKED_VERSION,
+    SummaryAcceptHeader: _SUMMARY_VERSION,
 }
 _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] = {
     (ACCEPT, _MORE_VERSION): msgspec.msgpack.Decoder(AcceptMoreHeader),
@@ -378,6 +388,7 @@ _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] =
     (ACCEPT, _JUDGED_VERSION): msgspec.msgpack.Decoder(JudgedAcceptHeader),
     (ACCEPT, _KEYED_VERSION): msgspec.msgpack.Decoder(KeyedAcceptHeader),
     (ACCEPT, _MARKED_VERSION): msgspec.msgpack.Decoder(MarkedAcceptHeader),
+    (ACCEPT, _SUMMARY_VERSION): msgspec.msgpack.Decoder(SummaryAcceptHeader),
     (OUTCOMES, _FULL_VERSION): msgspec.msgpack.Decoder(FullOutcomesHeader),
     (OUTCOMES, _COPIED_VERSION): msgspec.msgpack.Decoder(CopiedOutcomesHeader),
 }
@@ -432,12 +443,15 @@ def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, 
         chunk_count,
         chunk_bytes,
     )
-    if envelope.held or envelope.trace or envelope.fingerprint or envelope.provenance is not None:
+    has_summary = envelope.summary != NO_SUMMARY
+    if envelope.held or envelope.trace or envelope.fingerprint or envelope.provenance is not None or has_summary:
         reason = envelope.held and _utf8(envelope.held[:REASON_CHARS_MAX])
         more = (envelope.dsn, envelope.forwarded, reason, envelope.trace, envelope.tls, envelope.message_id)
+        marks = (envelope.sender_results, envelope.rules, envelope.fingerprint, envelope.provenance)
+        if has_summary:
+            return SummaryAcceptHeader(*fields, *more, *marks, envelope.summary)
         if envelope.provenance is not None:
-            verdicts = (envelope.sender_results, envelope.rules)
-            return MarkedAcceptHeader(*fields, *more, *verdicts, envelope.fingerprint, envelope.provenance)
+            return MarkedAcceptHeader(*fields, *more, *marks)
         if envelope.fingerprint:
             return KeyedAcceptHeader(*fields, *more, envelope.sender_results, envelope.rules, envelope.fingerprint)
         if envelope.sender_results or envelope.rules:

@@ -175,7 +175,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
             is_full = isinstance(header, FullAcceptHeader)
             if not is_full or header.dsn is not None or header.forwarded is not None:
                 message.flags |= FLAG_EXTRAS
-            if isinstance(header, MarkedAcceptHeader):
+            if isinstance(header, MarkedAcceptHeader) and header.provenance is not None:
                 message.provenance = header.provenance
                 message.flags |= FLAG_EXTRAS
             if isinstance(header, FullAcceptHeader) and header.reason:

@@ -4,8 +4,8 @@
 `mail.mailbox.is_same_mailbox` decides whether an address matches.
 
 A recipient matches before or after alias expansion, and a domain does not include its subdomains. In the queue, mail
-that was sent to a local alias is found by the alias's full address, not by `@domain`. A Message-ID finds only messages
-that are still in the history.
+that was sent to a local alias is found by the alias's full address, not by `@domain`. A Message-ID, a key and an
+address in `From:` find only messages that are still in the history.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from smtpraft.protocols.mail.mailbox import (
 )
 from smtpraft.spool.commands import STATES
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, Extras
-from smtpraft.spool.types import QUARANTINE_STATUS, TIME_MAX_MS
+from smtpraft.spool.types import NO_SUMMARY, QUARANTINE_STATUS, TIME_MAX_MS, HeaderSummary
 
 NULL_SENDER: Final = "<>"
 SCANNED_MESSAGES: Final = 10_000  # in one transaction: some milliseconds
@@ -73,8 +73,14 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The id in our `Received:` line."""
     number: int = 0
     any_address: str = ""
-    """An address or `@domain` of the sender or of a recipient. Mail with `any_message_id` also meets this condition."""
+    """An address or `@domain` of the sender, of a recipient, or in `From:`.
+
+    Mail with `any_message_id` or `any_key` also meets this condition.
+    """
     any_message_id: str = ""
+    any_key: str = ""
+    key: str = ""
+    """A result of `normal_key`. The queue does not store it. Needs level `Feature.AUTHORS`: older nodes ignore it."""
     user: str = ""
     """A result of `login_key`. Release 0.2.0 ignores this field, and the next."""
     client: str = ""
@@ -89,13 +95,20 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return [name.removesuffix("_ms") for name in names if name != "by_alias"]
 
     def matches(
-        self, sender: str, recipients: Iterable[str], message_id: str, trace: str, user: str = "", client_host: str = ""
+        self,
+        sender: str,
+        recipients: Iterable[str],
+        message_id: str,
+        trace: str,
+        user: str = "",
+        client_host: str = "",
+        summary: HeaderSummary = NO_SUMMARY,
     ) -> bool:
         """True if the mail meets the conditions other than time, state and number."""
         message_id = message_id.lower()
         if self.message_id not in ("", message_id) or self.trace not in ("", trace):
             return False
-        if not self.matches_client(user, client_host):
+        if self.key not in ("", summary.key) or not self.matches_client(user, client_host):
             return False
         of_sender, of_recipients = keys_of((sender,)), keys_of(recipients)
         return (
@@ -107,6 +120,8 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
                 or self.any_address in of_sender
                 or self.any_address in of_recipients
                 or self.any_message_id == message_id != ""
+                or self.any_key == summary.key != ""
+                or (summary.header_from != "" and self.any_address in keys_of((summary.header_from,)))
             )
         )
 
@@ -224,7 +239,7 @@ def select(
     A recipient also matches by the alias that led to it. Only a search goes by the alias's domain:
     a change of the mail to a domain must spare what that domain forwards elsewhere.
     """
-    assert wanted.message_id == wanted.trace == "", "the queue does not store these"
+    assert wanted.message_id == wanted.trace == wanted.key == "", "the queue does not store these"
     if wanted.number:
         after, before = max(after, wanted.number - 1), min(before, wanted.number + 1)
     order = "ORDER BY id DESC" if is_search else "ORDER BY id"

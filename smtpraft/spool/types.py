@@ -32,6 +32,8 @@ CHUNK_BYTES: Final = 960 * 1024
 QUARANTINE_STATUS: Final = "4.7.1"
 """The last status of the recipients of a message that was accepted into quarantine, until their first attempt."""
 
+SUBJECT_BYTES_MAX: Final = 200  # in a `HeaderSummary`; the fast path writes its length as one byte
+
 LOOP_STATUS: Final = "5.4.6"  # RFC 3463: routing loop
 
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
@@ -186,6 +188,24 @@ class Provenance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The canonical addresses that had their final result under the message's earlier ids."""
 
 
+class HeaderSummary(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What the history keeps of the header that the client sent; see `smtp/header_summary.py`."""
+
+    header_from: str = ""
+    """The first address in `From:`, without its name; "" if that is unclear. See also `beside`."""
+    key: str = ""
+    """The key against repeats. Mail of strangers has none."""
+    subject: bytes = b""
+    """Unfolded, and not decoded. Empty unless `smtp.record_subjects` is set."""
+
+    def beside(self, sender: str) -> HeaderSummary:
+        """Return the summary to store with this envelope sender: it does not repeat that address."""
+        return HeaderSummary("", self.key, self.subject) if self.header_from == sender else self
+
+
+NO_SUMMARY: Final = HeaderSummary()
+
+
 class Envelope(msgspec.Struct, frozen=True, gc=False):
     """A message's sender and recipients, and the client that sent it. `sender` is "" for the null reverse-path `<>`."""
 
@@ -221,6 +241,8 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     """Unless empty, a later message with this fingerprint is a repeat. May be set only from `Feature.REPEATS` on."""
     provenance: Provenance | None = None
     """Set whenever `dsn` is, from `Feature.PROVENANCE` on."""
+    summary: HeaderSummary = NO_SUMMARY
+    """May be set only from `Feature.AUTHORS` on."""
 
 
 class RecipientState(enum.StrEnum):

@@ -15,7 +15,7 @@ from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool.types import id_of_number, number_of
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
-from tests.rig.cluster.search import search, send_with_id
+from tests.rig.cluster.search import AUTHOR, search, send_with_id
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.nodes, pytest.mark.timeout(300)]
@@ -88,6 +88,8 @@ async def test_the_history_of_a_message_outlives_the_node_that_accepted_it(direc
             ("delivered", second.id),
             ("done", second.id),
         ]
+        (by_author,) = await search(stage, third, f"q={AUTHOR}&recipient=bob@example.net")
+        assert (by_author["id"], by_author["header_from"]) == (queued, AUTHOR)
         deferral, delivery = found["steps"][1], found["steps"][4]
         assert "refused" in deferral["reply"].lower()
         assert (delivery["reply"][:3], delivery["tls"], delivery["server"][:9]) == ("250", "plain", "127.0.0.1")
@@ -110,6 +112,7 @@ async def test_the_history_of_a_message_outlives_the_node_that_accepted_it(direc
             ("refused", second.id, f"{directory}/picky.py:Picky", ["ann@example.org"]),
             ("refused", second.id, "relay", ["carl@example.net"]),
         ]
+        assert await search(stage, third, f"q={AUTHOR}&state=refused") == refusals[:1]
         status, out, _ = await run(third, "trace", "--sender", "eve@example.com", "--since", "1h")
         assert (status, "\x1b" in out) == (0, False)
         assert "refused  <\\x1b[2J@eve>\nfrom <eve@example.com> to <ann@example.org>" in out

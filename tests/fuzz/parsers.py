@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from smtpraft.admin.client.exits import CommandError
 from smtpraft.admin.headers import readable_fields
+from smtpraft.admin.tracing.summary import subject_text
 from smtpraft.cli.sendmail.message import Author, compose
 from smtpraft.config import RuleSettings
 from smtpraft.delivery import addresses, bounce
@@ -65,6 +66,7 @@ from smtpraft.smtp import command, scan, trace
 from smtpraft.smtp.checks.idempotency import fingerprint_of
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.completion import completion_of
+from smtpraft.smtp.header_summary import summary_of
 from smtpraft.smtp.policy import STRANGER, Rights
 from smtpraft.smtp.proxy import V2_SIGNATURE, ProxyError, ProxyHeader
 from smtpraft.smtp.scan.faults import COMMAND_BYTES_MAX_EXTENDED, BareOctet
@@ -222,6 +224,7 @@ def _on_the_loop(message: bytes) -> None:
     """What a node does with any message, whatever its next server offers."""
     trace.count_received([message])
     trace.message_id_of([message])
+    subject_text(summary_of(message, with_key=True, with_subject=True).subject)
     completion_of([message], True)
     author_domain(message)
     suits_all([message])
@@ -439,6 +442,12 @@ PARSERS: Final[dict[str, Parser]] = {
         authors_of, 4000, _each("From: …\r\n", "From: a@…\r\n", "From: … <a@b>\r\n"), _FIELD, (UnclearAuthor,)
     ),
     "field": Parser(_field, 30_000, _FIELDS, _FIELD),
+    "summary": Parser(
+        lambda section: summary_of(section, with_key=True, with_subject=True),
+        40_000,
+        _each("From:…\r\n", "Idempotency-Key:…\r\n", "Subject:…\r\n"),
+        (*_FIELD, b"; ", b"; any-text"),
+    ),
     "fields": Parser(_converted, 40_000, _HEADERS, _HEADER),
     "body": Parser(
         _converted,

@@ -124,6 +124,9 @@ _CONTENT: Final = (
     b"From: a@b",
     b"From: Somebody <other@b>",
     b"from: a@keyless.example",
+    b"From : old@b",
+    b"Idempotency-Key: 1; any-text",
+    b"subject:\r\n " + "ü".encode() * 120,
     b"\xef\xbb\xbfSubject: x",
     b"",
     b" folded",
@@ -135,6 +138,20 @@ _CONTENT: Final = (
     b"z" * 70_000,
 )
 _ENDS: Final = (b"\r\n",) * 60 + (b"\n", b"\r", b"\0", b"\r\r\n")
+_NAMES: Final = (b"", b" ", b" Ann ", b' "Doe, <j@d>" ', b"\t=?utf-8?q?a?=\r\n ", " Zoë ".encode(), b" " + b"n" * 285)
+_AUTHORS: Final = (b"a@b", b"A@b", b"x@y", b"first.last+tag=1@sub-domain.example_", b"l" * 40 + b"@b", "ë@b".encode())
+_IN_FROM: Final = (*(bytes([each]) for each in b'"\\()<>@,:;[`{/ \t\x1b\x7f\xc1'), b"\r\n ", b"\r\nFrom: c@d")
+
+
+def from_field(random: Random) -> bytes:
+    """Return a `From:` field without its line end: in a usual form, often with a stray character or two."""
+    author = random.choice(_AUTHORS)
+    value = b" " + author if random.random() < 0.3 else b"%b<%b>" % (random.choice(_NAMES), author)
+    for _ in range(random.choice((0, 0, 1, 1, 2))):
+        at = random.choice((0, len(value), random.randint(0, len(value))))
+        if not value[:at].endswith((b"\r", b"\n")):
+            value = value[:at] + random.choice(_IN_FROM) + value[at:]
+    return b"From:" + value
 
 
 def words(random: Random) -> bytes:
@@ -154,6 +171,8 @@ def words(random: Random) -> bytes:
         if random.random() < 0.15:
             said += random.choice(_BETWEEN) + b"\r\n"
         text = b"".join(random.choice(_CONTENT) + random.choice(_ENDS) for _ in range(random.randint(0, 6)))
+        if random.random() < 0.5:
+            text = from_field(random) + b"\r\n" + text
         said += in_chunks(random, text) if random.random() < 0.3 else b"DATA\r\n%b.\r\n" % text
         if random.random() < 0.1:
             said += random.choice(_BETWEEN) + b"\r\n"
@@ -248,6 +267,13 @@ class _Node:
         raise NotReplicated("long messages are not for this test")
 
 
+class _Client(SpoolClient):
+    """Takes no message for a repeat: only the queue could, and nothing is applied here."""
+
+    def is_first_copy(self, fingerprint: bytes, index: int) -> bool:
+        return True
+
+
 @cache
 def _machine() -> SpoolMachine:
     """Return a machine that is never opened: it says who the node is."""
@@ -302,7 +328,7 @@ class Side:
         submission=False,
         ready=lambda: True,
         ready_cache_s=0.0,
-        level=Feature.PROVENANCE,
+        level=Feature.AUTHORS,
         **settings,
     ) -> None:
         self.proposals = proposals = Proposals(ME, max_pending_bytes=1 << 24)
@@ -313,7 +339,7 @@ class Side:
         self.payloads: list[bytes] = []
         self.refusals: list[bytes] = []
         self.index = 10
-        client = SpoolClient(_Node(proposals), _machine())  # type: ignore[arg-type]
+        client = _Client(_Node(proposals), _machine())  # type: ignore[arg-type]
         front = server.Front
         if not has_front:
             server.Front = None  # type: ignore[misc, assignment]

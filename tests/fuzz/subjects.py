@@ -257,6 +257,7 @@ def check_session(random: Random) -> None:
     settings["change"] = random.choice(list(CHANGES)) if submission or random.random() < 0.5 else ""
     settings["foreign_from"] = random.choice(("unsigned", "unsigned", "refuse"))
     settings["hide_client_address"] = random.random() < 0.5
+    settings["record_subjects"] = random.random() < 0.3
     settings["level"] = random.choice((1, 2, 3, 6, 7, 7))
     try:
         _loop.run_until_complete(compare(first, second, host, **settings))

@@ -11,6 +11,7 @@ from smtpraft import _logformat, _purecodec
 from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.network import wire
 from smtpraft.protocols.mail import messageid
+from smtpraft.smtp import header_summary
 from smtpraft.spool import commands, digest, queue, types
 from smtpraft.spool.database import store
 
@@ -21,6 +22,7 @@ SAME_NAME: Final = {
     commands: "PREFIX_BYTES ACCEPT OUTCOMES OUTCOMES_MAX FLAG_8BITMIME FLAGS_FROM_CLIENT FLAG_EXTRAS FLAG_KEYED "
     "FINGERPRINT_BYTES",
     types: "MESSAGE_ID_CHARS ORDINAL_BITS",
+    header_summary: "PLAIN_FROM_BYTES_MAX",
     digest: "POINT_INTERVAL KIND_COMMAND",
     queue: "EFFECT_RECORDED EFFECT_DONE HISTORY_RECIPIENTS",
     store: "HISTORY_MESSAGES",
@@ -65,6 +67,9 @@ def test_every_compiled_constant_equals_its_python_definition() -> None:
         "KEYED_ACCEPT_FIELDS": len(commands.KeyedAcceptHeader.__struct_fields__),
         "MARKED_VERSION": commands._MARKED_VERSION,
         "MARKED_ACCEPT_FIELDS": len(commands.MarkedAcceptHeader.__struct_fields__),
+        "SUMMARY_VERSION": commands._SUMMARY_VERSION,
+        "SUMMARY_ACCEPT_FIELDS": len(commands.SummaryAcceptHeader.__struct_fields__),
+        "SUMMARY_FIELDS": len(types.HeaderSummary.__struct_fields__),
         "DSN_FIELDS": len(types.DsnRequest.__struct_fields__),
         "PROVENANCE_FIELDS": len(types.Provenance.__struct_fields__),
         "EXPANSION_FIELDS": len(types.Expansion.__struct_fields__),

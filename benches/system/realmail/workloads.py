@@ -70,16 +70,18 @@ class Workload:
     filters: Filters = Filters.NONE
     keyed: bool = False
     """True if each message has an `Idempotency-Key` field."""
+    has_authors: bool = False
+    """True if `From:` is not the envelope sender, and differs from one message to the next, also in its length."""
     orcpt: bool = False
     """True if each RCPT repeats its address as ORCPT, as Postfix does."""
     relayed_domain: str = RELAYED_DOMAIN
     """Selects the route of relayed mail."""
 
 
-_MX: Final = Workload(MailPath.INBOUND, messages=600, clients=20, sigma=1.7, reconnects=True)
+_MX: Final = Workload(MailPath.INBOUND, messages=600, clients=20, sigma=1.7, reconnects=True, has_authors=True)
 _SUBMISSION: Final = Workload(MailPath.OUTBOUND, messages=800, clients=20, sigma=1.0, tls_out=True)
-_RELAY: Final = Workload(MailPath.RELAYED, messages=2000, clients=20, sigma=1.0, tls_in=False)
-_KEY: Final = replace(_RELAY, messages=1000, keyed=True)
+_RELAY: Final = Workload(MailPath.RELAYED, messages=2000, clients=20, sigma=1.0, tls_in=False, has_authors=True)
+_KEY: Final = replace(_RELAY, messages=1000, keyed=True, has_authors=False)
 
 WORKLOADS: Final = {
     "mx": _MX,
@@ -128,7 +130,8 @@ def letters(workload: Workload, numbers: range) -> list[Letter]:
             case MailPath.OUTBOUND:
                 chosen = rng.choices(domains, zipf, k=RECIPIENT_COUNTS[place % len(RECIPIENT_COUNTS)])
                 recipients = tuple(f"person{place}.{each}@{domain}" for each, domain in enumerate(chosen))
-        fields = header(number, sender, recipients)
+        author = f"{'a' * (1 + place % 16)}{place}@{SENDER_DOMAIN}" if workload.has_authors else sender
+        fields = header(number, author, recipients)
         if workload.keyed:
             fields = f"Idempotency-Key: {uuid.uuid5(uuid.NAMESPACE_OID, str(number))}\r\n".encode() + fields
         found.append(Letter(number, sender, recipients, fields, bodies[place % len(bodies)]))
@@ -141,12 +144,12 @@ def signed(letter: Letter, signer: Signer) -> Letter:
     return letter._replace(header=content.removesuffix(letter.body))
 
 
-def header(number: int, sender: str, recipients: tuple[str, ...]) -> bytes:
+def header(number: int, author: str, recipients: tuple[str, ...]) -> bytes:
     """Return the header of the message with this number, with the empty line that ends it."""
     fields = (
         f"{number}@bench.test>",
         "Date: Mon, 02 Mar 2026 09:30:00 +0100",
-        f"From: <{sender}>",
+        f"From: <{author}>",
         f"To: {', '.join(recipients)}",
         "Subject: Your order",
         "MIME-Version: 1.0",

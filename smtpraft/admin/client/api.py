@@ -483,8 +483,11 @@ class ApiClient:
             if limit is not None:
                 limit -= len(page[field])
 
-    def queue(self, limit: int | None = None, filters: Mapping[str, str] | None = None) -> Iterator[Json]:
-        """Yield the messages of the queue, oldest first. `filters` are parameters of `/v1/queue`."""
+    def queue(
+        self, limit: int | None = None, filters: Mapping[str, str] | None = None, *, details: bool = False
+    ) -> Iterator[Json]:
+        """Yield the messages of the queue, oldest first. `filters` and `details` are parameters of `/v1/queue`."""
+        query = {**(filters or {}), **({"details": "1"} if details else {})}
 
         def filtered(answer: HttpResponse) -> Result:
             page = answer.result()
@@ -493,9 +496,7 @@ class ApiClient:
             require_filters(answer, filters or ())
             return page
 
-        for page, _ in self.pages(
-            "/v1/queue", filters or {}, "messages", filtered, page_size=PAGE_MESSAGES, limit=limit
-        ):
+        for page, _ in self.pages("/v1/queue", query, "messages", filtered, page_size=PAGE_MESSAGES, limit=limit):
             yield from page["messages"]
 
 

@@ -21,7 +21,7 @@ from smtpraft.admin.caller import OUTCOMES, caller_of
 from smtpraft.admin.requests import FieldRule
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.search import TEXT_CHARS_MAX, FilterView
-from smtpraft.admin.views import Time, choices, doc
+from smtpraft.admin.views import HeaderFrom, Key, Time, choices, doc
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.errors import NotReplicated, Stopped
 from smtpraft.spool.history.feed import BeyondTheLog, FeedPage, OutcomeFeed
@@ -64,9 +64,13 @@ class OutcomeView(Struct, kw_only=True):
     time: Time
     what: Annotated[str, choices(*KINDS)]
     queue_id: Annotated[str, doc("The id in the `250` reply.")]
-    message_id: Annotated[str | None, doc("Also null if no node that answers has the record of the acceptance.")] = None
+    message_id: Annotated[
+        str | None, doc("Like `header_from` and `key`, also null if no node that answers has the acceptance's record.")
+    ] = None
     envelope_id: Annotated[str | None, doc("ENVID (RFC 3461), as the client wrote it.")] = None
     sender: Annotated[str | None, doc("Empty for the null sender; null only if the envelope is gone.")] = None
+    header_from: HeaderFrom = None
+    key: Key = None
     user: Annotated[str | None, doc("The login with which the message was sent.")] = None
     recipients: Annotated[list[str] | None, doc("All that had this outcome; null if the envelope is gone.")] = None
     status: Annotated[str | None, doc("The enhanced status code (RFC 3463).")]
@@ -194,6 +198,7 @@ class OutcomeHandlers(Handlers):
         )
         if (envelope := event.envelope) is not None:
             view.message_id, view.envelope_id = envelope.message_id or None, envelope.envelope_id or None
+            view.header_from, view.key = envelope.header_from or None, envelope.key or None
             view.sender, view.user, view.recipients = envelope.sender, envelope.user or None, envelope.recipients
         return view
 

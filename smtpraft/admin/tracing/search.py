@@ -17,13 +17,16 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict, replace
 
 from smtpraft.admin.answers import ApiError, stream, to_json
+from smtpraft.admin.caller import caller_of
 from smtpraft.admin.requests import FieldRule, decimal, empty_as_absent
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.pasted import pasted_address, pasted_domain, pasted_id
 from smtpraft.admin.tracing.steps import TraceStepView, in_wall_time, refusal_step, story_steps
+from smtpraft.admin.tracing.summary import summary_view
 from smtpraft.admin.tracing.trace import is_received_id
-from smtpraft.admin.views import Cursor, Time, choices, doc
+from smtpraft.admin.views import Cursor, HeaderFrom, Key, Subject, Time, choices, doc
 from smtpraft.protocols.mail.messageid import normal_message_id
+from smtpraft.protocols.mail.repeatkey import normal_key
 from smtpraft.spool.commands import FLAG_BOUNCE
 from smtpraft.spool.history.refusals import RefusedMail
 from smtpraft.spool.history.scanning import NEWEST, SHOWN_RECIPIENTS_MAX, Position, shown_recipients
@@ -36,7 +39,7 @@ from smtpraft.spool.history.search import (
     SearchResults,
 )
 from smtpraft.spool.selection import NULL_SENDER, MailQuery, address_key, login_key, network_key
-from smtpraft.spool.types import TIME_MAX_MS, id_of_number, number_of, parse_message_id
+from smtpraft.spool.types import TIME_MAX_MS, HeaderSummary, id_of_number, number_of, parse_message_id
 from smtpraft.types import node_order
 
 TEXT_CHARS_MAX: Final = 1000
@@ -46,6 +49,7 @@ _IP_ADDRESS: Final = re.compile(r"(?i)\[?(?:\d+\.\d+\.\d+\.\d+|(?:ipv6:)?(?:[\da
 _FIELD_NAME: Final = re.compile(r"(?i)^(?:message-id:|(?:message_id|trace|client|sender|recipient)=)\s*")  # of the log
 _MESSAGE_ID: Final = re.compile(r"<[^<>\s]+>")
 _NOBODY: Final = "@<"  # no address has this domain
+_NO_KEYS_YET: Final = "keys are recorded and found once all members run this release: finish the upgrade first"
 _CURSOR: Final = re.compile(r"([0-9]{1,18}):([A-Za-z0-9._-]{0,64}):([0-9]{1,18})")
 
 _Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
@@ -97,7 +101,11 @@ class FilterView(Struct, kw_only=True, forbid_unknown_fields=True):
 class SearchQuery(FilterView, kw_only=True):
     """The query of a search. An empty parameter counts as absent."""
 
-    q: Annotated[_Text, doc("A queue id, a `Received:` id, a Message-ID, an address, a domain or an IP address.")] = ""
+    q: Annotated[
+        _Text,
+        doc("A queue id, `Received:` id, Message-ID, key or IP address; or an address or domain, also in `From:`."),
+    ] = ""
+    key: Annotated[_Text, doc("The `Idempotency-Key:` with which a trusted client sent it. Case matters.")] = ""
     after: Annotated[str, doc("`next` of the previous page.")] = ""
     limit: Annotated[int, Meta(ge=1, le=RESULTS_MAX, description="The maximum number of results."), _LIMIT] = 20
 
@@ -112,6 +120,9 @@ class SearchResultView(Struct, kw_only=True):
     message_id: str | None = None
     received_id: Annotated[str | None, doc("The id in our `Received:` line.")] = None
     sender: str = ""
+    header_from: HeaderFrom = None
+    key: Key = None
+    subject: Subject = None
     recipients: Annotated[list[str], doc(f"Up to {SHOWN_RECIPIENTS_MAX}; first those that the search names.")] = []
     about: Annotated[str | None, doc("If set, `state` and `steps` are only those of this address or `@domain`.")] = None
     recipient_count: int = 0
@@ -162,19 +173,37 @@ class SearchHandlers(Handlers):
     def __init__(self, search: MailSearch) -> None:
         self._search = search
 
-    @get("/v1/search", AccessRole.READ, answers={200: {JSON: SearchView}}, timeout_s=ALL_NODES_S)
+    @get("/v1/search", AccessRole.READ, answers={200: {JSON: SearchView}}, errors=(409,), timeout_s=ALL_NODES_S)
     async def search_mail(self, request: web.Request, query: SearchQuery) -> web.StreamResponse:
         """Find waiting, held, delivered, returned, deleted and refused mail on all nodes, each with its story."""
         queue = self._search.queue
         filters = query.mail_query(FILTER_STATES)
         if filters.since_ms > filters.until_ms:
             raise ApiError(400, "since must be earlier than until")
-        wanted, doubt = _with_text(queue.in_cluster_time(filters), query.q.strip())
-        found = await self._search.search(wanted, query.limit, _position(query.after) if query.after else NEWEST)
+        if query.key:
+            filters = replace(filters, key=self._checked_key(query.key))
+        conditions, text = queue.in_cluster_time(filters), query.q.strip()
+        wanted, doubt = _with_text(conditions, text)
+        below = _position(query.after) if query.after else NEWEST
+        found = await self._search.search(wanted, query.limit, below)
+        # A key can look like an id or an IP address, as `2026-0042` does.
+        as_key = normal_key(text.encode())
+        may_be_key = as_key not in ("", wanted.any_key) and not query.key
+        if may_be_key and not (found.results or found.following) and self._search.knows_keys:
+            wanted = replace(conditions, key=as_key)
+            found = await self._search.search(wanted, query.limit, below)
         if doubt and not (found.results or found.following or query.after):
             raise ApiError(400, f"no mail has this Message-ID, and as anything else the text {doubt}")
-        pieces = await asyncio.to_thread(_encode, found, wanted, filters.conditions(), queue.to_wall_ms)
+        sees_subjects = caller_of(request).sees_subjects
+        pieces = await asyncio.to_thread(_encode, found, wanted, filters.conditions(), queue.to_wall_ms, sees_subjects)
         return await stream(request, pieces, JSON)
+
+    def _checked_key(self, text: str) -> str:
+        if not (key := normal_key(text.encode())):
+            raise ApiError(400, "key is empty")
+        if not self._search.knows_keys:
+            raise ApiError(409, _NO_KEYS_YET)
+        return key
 
 
 def _key(name: str, text: str | UnsetType, key_of: Callable[[str], str]) -> str:
@@ -201,10 +230,12 @@ def _user_key(text: str) -> str:
 def _with_text(wanted: MailQuery, text: str) -> tuple[MailQuery, str]:
     """Return `wanted` with the condition that the text of a search box stands for.
 
-    Any text may be a Message-ID. If it can be nothing else, and does not look like one, the second result says why.
+    Any text may be a Message-ID or a key. If it can be nothing else, and does not look like a Message-ID, the second
+    result says why.
     """
     if not text:
         return wanted, ""
+    any_key = normal_key(text.encode())
     text = _FIELD_NAME.sub("", text) or text
     if is_received_id(word := pasted_id(text)):
         return replace(wanted, trace=word), ""
@@ -221,8 +252,8 @@ def _with_text(wanted: MailQuery, text: str) -> tuple[MailQuery, str]:
         key = address_key(pasted_address(address)) if is_address else _domain_key(text)
     except ValueError as error:
         doubt = "" if _MESSAGE_ID.fullmatch(text) else str(error)
-        return replace(wanted, any_address=_NOBODY, any_message_id=message_id), doubt
-    return replace(wanted, any_address=key, any_message_id=message_id), ""
+        return replace(wanted, any_address=_NOBODY, any_message_id=message_id, any_key=any_key), doubt
+    return replace(wanted, any_address=key, any_message_id=message_id, any_key=any_key), ""
 
 
 def _position(cursor: str) -> Position:
@@ -232,7 +263,11 @@ def _position(cursor: str) -> Position:
 
 
 def _encode(
-    found: SearchResults, wanted: MailQuery, filters: list[str], to_wall_ms: Callable[[int], int]
+    found: SearchResults,
+    wanted: MailQuery,
+    filters: list[str],
+    to_wall_ms: Callable[[int], int],
+    sees_subjects: bool = False,
 ) -> list[bytes]:
     """Return a `SearchView` as JSON. Runs on a thread, and encodes one result at a time to let the loop run."""
 
@@ -255,9 +290,14 @@ def _encode(
     pieces = [to_json(page).removesuffix("]}").encode()]
     for position, result in found.results:
         view = _refusal_view(position, result) if isinstance(result, RefusedMail) else _message_view(position, result)
+        view = replace(view, **asdict(summary_view(_summary_of(result), sees_subjects=sees_subjects)))
         view.time, view.steps = seconds(position.at_ms), in_wall_time(view.steps, to_wall_ms)
         pieces.append(b", " * (len(pieces) > 1) + to_json(view).encode())
     return [*pieces, b"]}"]
+
+
+def _summary_of(result: FoundMessage | RefusedMail) -> HeaderSummary:
+    return result.summary if isinstance(result, RefusedMail) else result.story.summary
 
 
 def _message_view(position: Position, message: FoundMessage) -> SearchResultView:

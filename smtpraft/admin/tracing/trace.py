@@ -22,10 +22,12 @@ from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict
 
 from smtpraft.admin.answers import ApiError, stream, to_json
+from smtpraft.admin.caller import caller_of
 from smtpraft.admin.requests import ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.steps import TraceStepView, ended_steps, in_wall_time, story_steps
-from smtpraft.admin.views import MessageView, doc
+from smtpraft.admin.tracing.summary import SummaryView, summary_view
+from smtpraft.admin.views import HeaderFrom, Key, MessageView, Subject, doc
 from smtpraft.cluster.base.queries import Members, Query
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.errors import NotReplicated
@@ -107,6 +109,9 @@ class WhereView(Struct):
 class TraceView(WhereView):
     """The copies and the history of a message."""
 
+    header_from: HeaderFrom
+    key: Key
+    subject: Subject
     steps: list[TraceStepView]
     message: Annotated[MessageView | None, doc("null if the message has left the queue.")]
 
@@ -156,10 +161,11 @@ class Tracing(Handlers):
         if info is None and ended is None and story.acceptance is None and not story.events:
             raise ApiError(404, "neither in the queue nor in the history", "no-such-message")
         shown = await self._client.shown(message, linearizable=False) if info else None
+        summary = summary_view(story.summary, sees_subjects=caller_of(request).sees_subjects)
 
         def encode() -> bytes:
             steps = ended_steps(ended) if ended and not (story.acceptance and story.end) else story_steps(story, info)
-            return _encode_trace(where, shown, in_wall_time(steps, self._client.to_wall_ms))
+            return _encode_trace(where, summary, shown, in_wall_time(steps, self._client.to_wall_ms))
 
         return await stream(request, [await asyncio.to_thread(encode)], JSON)  # there may be thousands of recipients
 
@@ -240,12 +246,12 @@ class Tracing(Handlers):
         )
 
 
-def _encode_trace(where: WhereView, shown: bytes | None, steps: list[TraceStepView]) -> bytes:
+def _encode_trace(where: WhereView, summary: SummaryView, shown: bytes | None, steps: list[TraceStepView]) -> bytes:
     """Return a `TraceView` as JSON.
 
     `shown` is the JSON of the message. It replaces the null in the last field without being parsed.
     """
-    text = to_json(TraceView(**asdict(where), steps=steps, message=None)).encode()
+    text = to_json(TraceView(**asdict(where), **asdict(summary), steps=steps, message=None)).encode()
     return text.removesuffix(b"null}") + (shown or b"null") + b"}"
 
 

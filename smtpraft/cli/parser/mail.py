@@ -33,8 +33,12 @@ def trace(commands: Commands) -> None:
         ],
     )
     parser.add_argument(
-        "id", metavar="WHAT", nargs="?", help="a queue id, the id in the Received line, a Message-ID, address or domain"
+        "id",
+        metavar="WHAT",
+        nargs="?",
+        help="a queue id, Received id, Message-ID, key, address (also in From:) or domain",
     )
+    parser.add_argument("--idempotency-key", metavar="KEY", help="only mail that was sent with this key")
     parser.add_argument("--limit", metavar="N", type=positive, default=20, help="show the newest N results (20)")
     _add_filters(parser, (*_QUEUE_STATES, "delivered", "returned", "deleted", "refused"))
 

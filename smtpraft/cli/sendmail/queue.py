@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from functools import partial
 from typing import Final
 
 from smtpraft.admin.client.api import ApiClient, Json
@@ -16,7 +17,7 @@ _IDS_AT_ONCE: Final = 1000
 
 def show() -> int:
     """Print the queue as `mailq` does."""
-    return with_client(list_messages)(build_parser("queue").parse_args(["queue", "list"]))
+    return with_client(partial(list_messages, details=False))(build_parser("queue").parse_args(["queue", "list"]))
 
 
 def flush(which: str) -> int:

@@ -14,7 +14,8 @@ it. At the final dot that buffer becomes the payload of the log entry (`spool.co
 
 `ProposedMessage` carries it through the lane (`commands.lane`), and writes the 250 at the commit. A message that must
 be signed, has a key against repeats, was received by a worker, or is declined by the lane is checked and submitted by
-the Python session. Python's functions also parse NOTIFY and ORCPT, and encode an envelope that has them.
+the Python session. Python's functions also parse NOTIFY and ORCPT, encode an envelope that has them, and read a subject
+or an unusual `From:`.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from smtpraft.smtp.state import SessionState
 from smtpraft.smtp.trace import message_id_of, protocol_of, received_line
 from smtpraft.spool import commands
 from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, event_writer
-from smtpraft.spool.types import BodyPart, DsnRequest, Envelope, MessageInfo, Provenance, Recipient
+from smtpraft.spool.types import BodyPart, DsnRequest, Envelope, HeaderSummary, MessageInfo, Provenance, Recipient
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -86,7 +87,7 @@ cdef enum:
     CONTENT_BYTES_MAX = 900000  # a larger message is unlikely to fit in one entry
     HEADER_BYTES_SCANNED = 131072  # as in `trace`
     ORIGINS_CACHED_MAX = 1024
-    HEAD_SLACK_BYTES = 128  # so that a Message-ID that is longer than the last one rarely needs a new buffer
+    HEAD_SLACK_BYTES = 384  # so that a longer Message-ID or summary than the last one rarely needs a new buffer
 
 cdef double OVERDUE_COMMIT = OVERDUE_COMMIT_S
 cdef double CONTENT_S = 1.0  # slower content goes to Python, which enforces the time limits
@@ -114,6 +115,8 @@ cdef class Front:
     cdef double _deadline_s
     cdef Py_ssize_t _trace_bytes  # the length of the last transaction id
     cdef Py_ssize_t _id_bytes  # the length of the last Message-ID; -1 until the cluster's level allows it in the log
+    cdef Py_ssize_t _summary_bytes  # what the last summary added; -1 until the cluster's level allows it in the log
+    cdef bint _records_subjects
     cdef dict _origins
     cdef bint _ready  # the last verdict of `mail_refusal`
     cdef double _asked_at, _ready_cache_s
@@ -137,7 +140,8 @@ cdef class Front:
         self._origins = {}
         self._asked_at = self._second = -1
         self._trace_bytes = 10
-        self._id_bytes = -1
+        self._id_bytes = self._summary_bytes = -1
+        self._records_subjects = host.settings.record_subjects
 
     cdef bint accepts_mail(self, double now) except -1:
         """True if the node accepts mail. Asks Python at most once per pass of the loop, whose time is `now`."""
@@ -568,9 +572,9 @@ cdef class FrontSession(SmtpSession):
         return count
 
     cdef Py_ssize_t _head_bytes(self) except -1:
-        """Return the size of the payload before the content, if the ids are as long as those of the last message."""
+        """Return the size of the payload before the content, if ids and summary are as long as the last message's."""
         cdef Front front = self._front
-        return self._dsn_bytes + self._origin.head_bytes(
+        return self._dsn_bytes + max(front._summary_bytes, 0) + self._origin.head_bytes(
             self._sender, self._recipients, front._trace_bytes, front._date, front._id_bytes
         )
 
@@ -620,9 +624,10 @@ cdef class FrontSession(SmtpSession):
             added_bytes_max = FIELDS_BYTES_MAX
         if front._id_bytes < 0 and front._handler.keeps_details():
             front._id_bytes = 0
+        message = ProposedMessage.__new__(ProposedMessage)
+        self._read_summary(message, header)
         if self._head_bytes() + added_bytes_max + size > front._entry_bytes_max:
             return False  # it may need several entries
-        message = ProposedMessage.__new__(ProposedMessage)
         message._trace = front._handler.next_trace()
         trace = message._trace.encode()
         front._trace_bytes = PyBytes_GET_SIZE(trace)
@@ -654,6 +659,22 @@ cdef class FrontSession(SmtpSession):
         self._start_wait(front._deadline_s + OVERDUE_COMMIT)
         return True
 
+    cdef int _read_summary(self, ProposedMessage message, HeaderFacts header) except -1:
+        """Give `message` the summary that `MailHandler` would. The front proposes no message whose key counts."""
+        cdef Front front = self._front
+        cdef bytes author, subject = b""
+        if front._summary_bytes < 0 and not front._handler.keeps_summary():
+            message._author = message._subject = b""
+            return 0
+        author = None if front._records_subjects else read_plain_from(self._text, header)
+        if author is None:
+            summary = front._handler.summary_for(self.session, [self._text.copy_start(header.size)])
+            author, subject = summary.header_from.encode(), summary.subject
+        message._author = b"" if author == self._sender else author
+        message._subject = subject
+        front._summary_bytes = summary_bytes(message._author, subject)
+        return 0
+
     cdef int _make_payload(self, ProposedMessage message, bytes trace, bytes message_id, bytes added) except -1:
         """Write all that precedes the content. The content moves if `_head_bytes` has left it more or less room."""
         cdef Content text = self._text
@@ -663,7 +684,10 @@ cdef class FrontSession(SmtpSession):
         cdef uint8_t *to
         if message.dsn is None:
             message.payload = text.with_head(self._head_bytes() + len(added))
-            to = origin.put_envelope(text.at(0), self._sender, self._recipients, message._flags, trace, message_id)
+            to = origin.put_envelope(
+                text.at(0), self._sender, self._recipients, message._flags, trace, message_id,
+                message._author, message._subject,
+            )
         else:
             envelope = commands.encode_accept(message.envelope(), ())
             fields_bytes = origin.received_bytes(self._recipients, len(trace), date) + len(added)
@@ -714,6 +738,7 @@ cdef class FrontSession(SmtpSession):
         envelope.size_bytes, envelope.message_id = message._size_bytes, message._message_id
         envelope.handed_over = True
         mail = message.envelope()
+        envelope.summary = mail.summary
         reception = Reception(front._handler, self, envelope, message._trace, mail, (), message.deadline_s)
         reception.began = monotonic() - (front._lane.now() - message.began)
         reception.take_encoded(message._queue, message.command)

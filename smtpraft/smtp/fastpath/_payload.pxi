@@ -32,9 +32,37 @@ cdef inline uint8_t *put_text(uint8_t *to, bytes text) noexcept:
     return put(to, text)
 
 
+cdef inline uint8_t *put_array(uint8_t *to, Py_ssize_t count) noexcept:
+    """Write the start of a MessagePack array of `count` items."""
+    if count < 16:
+        to[0] = <uint8_t>(0x90 | count)
+        return to + 1
+    to[0] = 0xDC
+    to[1] = <uint8_t>(count >> 8)
+    to[2] = <uint8_t>count
+    return to + 3
+
+
 cdef inline uint8_t *put(uint8_t *to, bytes text) noexcept:
     memcpy(to, PyBytes_AS_STRING(text), PyBytes_GET_SIZE(text))
     return to + PyBytes_GET_SIZE(text)
+
+
+cdef inline Py_ssize_t summary_bytes(bytes author, bytes subject) noexcept:
+    """Return how many bytes a `HeaderSummary` without a key adds to a `commands.FullAcceptHeader`; 0 if it is empty."""
+    if not (author or subject):
+        return 0
+    # The array's start grows by 2 bytes, and `put_summary` has 9 constant ones.
+    return 11 + text_bytes(PyBytes_GET_SIZE(author)) + PyBytes_GET_SIZE(subject)
+
+
+cdef inline uint8_t *put_summary(uint8_t *to, bytes author, bytes subject) noexcept:
+    """Write the fields that a `commands.SummaryAcceptHeader` has beyond a `commands.FullAcceptHeader`."""
+    to = put(to, b"\xa0\x90\xc4\x00\xc0")  # no sender results, rules, fingerprint or provenance
+    to[0] = 0x90 | fmt.SUMMARY_FIELDS
+    to = put(put_text(to + 1, author), b"\xa0\xc4")  # no key; the subject is binary
+    to[0] = <uint8_t>PyBytes_GET_SIZE(subject)
+    return put(to + 1, subject)
 
 
 @cython.final
@@ -76,7 +104,7 @@ cdef class Origin:
     cdef Py_ssize_t head_bytes(
         self, bytes sender, list recipients, Py_ssize_t trace_bytes, bytes date, Py_ssize_t id_bytes
     ) except -1:
-        """Return the size of the payload before the content, for a transaction id of `trace_bytes`.
+        """Return the size of the payload before the content, without a summary, for a transaction id of `trace_bytes`.
 
         `id_bytes` is the length of the Message-ID, or -1 for the version of ACCEPT that has none.
         """
@@ -102,26 +130,24 @@ cdef class Origin:
         return size
 
     cdef uint8_t *put_envelope(
-        self, uint8_t *start, bytes sender, list recipients, int flags, bytes trace, bytes message_id
+        self, uint8_t *start, bytes sender, list recipients, int flags, bytes trace, bytes message_id,
+        bytes author, bytes subject,
     ) except NULL:
         """Write the prefix and the envelope, without DSN parameters, into the payload at `start`. Return their end.
 
-        If `message_id` is None, the header is a `commands.AcceptHeader`, and else a `commands.FullAcceptHeader`.
+        If `message_id` is None, the header is a `commands.AcceptHeader`. Otherwise it is a `FullAcceptHeader` or, with
+        `author` or `subject`, a `SummaryAcceptHeader`.
         """
         cdef Py_ssize_t count = len(recipients)
         cdef uint8_t *header = start + fmt.COMMAND_HEADER_BYTES + fmt.PREFIX_BYTES
         cdef uint8_t *to = header
         cdef bytes each
-        to[0] = 0x90 | (fmt.ACCEPT_FIELDS if message_id is None else fmt.FULL_ACCEPT_FIELDS)  # an array
-        to = put_text(to + 1, sender)
-        if count < 16:
-            to[0] = <uint8_t>(0x90 | count)
-            to += 1
-        else:
-            to[0] = 0xDC
-            to[1] = <uint8_t>(count >> 8)
-            to[2] = <uint8_t>count
-            to += 3
+        cdef int version = fmt.FULL_VERSION, field_count = fmt.FULL_ACCEPT_FIELDS
+        if message_id is None:
+            version, field_count = fmt.ACCEPT_VERSION, fmt.ACCEPT_FIELDS
+        elif author or subject:
+            version, field_count = fmt.SUMMARY_VERSION, fmt.SUMMARY_ACCEPT_FIELDS
+        to = put_array(put_text(put_array(to, field_count), sender), count)
         for each in recipients:
             to = put_text(to, each)
         to[0] = <uint8_t>flags
@@ -129,9 +155,11 @@ cdef class Origin:
         if message_id is not None:
             to = put(to, b"\xc0\xc0\xa0")  # no DSN parameters, not forwarded, not held
             to = put_text(put(put_text(to, trace), self.tls), message_id)
+        if version == fmt.SUMMARY_VERSION:
+            to = put_summary(to, author, subject)
         start += fmt.COMMAND_HEADER_BYTES
         start[0] = fmt.ACCEPT
-        start[fmt.PREFIX_VERSION_AT] = fmt.ACCEPT_VERSION if message_id is None else fmt.FULL_VERSION
+        start[fmt.PREFIX_VERSION_AT] = <uint8_t>version
         store_u32(start + fmt.PREFIX_HEADER_SIZE_AT, <uint32_t>(to - header))
         return to
 
@@ -157,6 +185,7 @@ cdef class ProposedMessage(LaneProposal):
     cdef Py_ssize_t _size_bytes, _body_offset, _body_bytes
     cdef uint64_t _index
     cdef str _trace, _message_id
+    cdef bytes _author, _subject  # `header_from` and `subject` of its `HeaderSummary`
     cdef readonly object dsn
     cdef object _provenance
 
@@ -175,6 +204,7 @@ cdef class ProposedMessage(LaneProposal):
             tls=self._session.session.tls if has_details else "",
             message_id=self._message_id if has_details else "",
             provenance=self._provenance,
+            summary=HeaderSummary(self._author.decode(), "", self._subject),
         )
 
     cdef object commit(self, uint64_t index):
@@ -276,6 +306,8 @@ cdef struct HeaderFacts:
     bint has_key  # a line begins with "Idempotency-Key"
     bint has_date, has_message_id, has_from  # in the usual syntax; Python knows the obsolete one too
     Py_ssize_t id_line  # the offset of the first line that begins with "Message-ID"; -1 if there is none
+    int from_count  # the number of lines that begin with "From"
+    Py_ssize_t from_line  # the offset of the last of them
     Py_ssize_t size  # of the header section with its empty line; of the whole content if no such line was found
 
 
@@ -287,7 +319,7 @@ cdef HeaderFacts scan_header(const uint8_t *content, Py_ssize_t size) noexcept n
     """Scan the first `HEADER_BYTES_SCANNED` bytes of the header section. Every line of `content` ends with CRLF."""
     cdef const uint8_t *at = content
     cdef const uint8_t *end = content + min(size, <Py_ssize_t>HEADER_BYTES_SCANNED)
-    cdef HeaderFacts facts = HeaderFacts(0, False, False, False, False, -1, size)
+    cdef HeaderFacts facts = HeaderFacts(0, False, False, False, False, -1, 0, 0, size)
     while at < end:
         if at[0] == 13:
             facts.size = at + 2 - content
@@ -295,7 +327,10 @@ cdef HeaderFacts scan_header(const uint8_t *content, Py_ssize_t size) noexcept n
         facts.received += begins(at, end, "received:", 9)
         facts.has_date |= begins(at, end, "date:", 5)
         facts.has_key |= begins(at, end, "idempotency-key", 15)
-        facts.has_from |= begins(at, end, "from:", 5)
+        if begins(at, end, "from", 4):
+            facts.has_from |= begins(at, end, "from:", 5)
+            facts.from_count += 1
+            facts.from_line = at - content
         if begins(at, end, "message-id", 10):
             facts.has_message_id |= begins(at, end, "message-id:", 11)
             if facts.id_line < 0:
@@ -322,6 +357,75 @@ cdef str read_message_id(Content text, HeaderFacts header):
         if start + 1 < at < end and at[0] == c">":
             return PyUnicode_DecodeASCII(<const char *>start, at + 1 - start, NULL)
     return message_id_of([text.copy_start(header.size)])
+
+
+cdef bytes read_plain_from(Content text, HeaderFacts header):
+    """Return `header_from` of the content's summary, or None unless its `From:` is `header_summary._PLAIN_FROM`."""
+    if header.from_count == 0:
+        return b""
+    cdef const uint8_t *content = text.at(text.start)
+    cdef const uint8_t *limit = content + min(header.size, <Py_ssize_t>HEADER_BYTES_SCANNED)
+    if header.from_count > 1 or not begins(content + header.from_line, limit, "from:", 5):
+        return None
+    cdef const uint8_t *at = content + header.from_line + 5
+    cdef const uint8_t *end = field_end(at, min(limit, at + fmt.PLAIN_FROM_BYTES_MAX))
+    if end == NULL:
+        return None
+    while at < end and is_blank(at[0]):
+        at += 1
+    while at < end and is_blank((end - 1)[0]):
+        end -= 1
+    if at < end and (end - 1)[0] == c">":
+        end -= 1
+        at = after_name(at, end)
+    if at == NULL or not is_plain_address(at, end):
+        return None
+    return PyBytes_FromStringAndSize(<const char *>at, end - at)
+
+
+cdef inline bint is_blank(uint8_t octet) noexcept nogil:
+    return octet == 32 or octet == 9 or octet == 13 or octet == 10
+
+
+cdef inline const uint8_t *field_end(const uint8_t *at, const uint8_t *limit) noexcept nogil:
+    """Return the last LF of the field that continues at `at`; NULL unless the byte after it is before `limit`."""
+    while at + 1 < limit:
+        if at[0] == 10 and at[1] != 32 and at[1] != 9:
+            return at
+        at += 1
+    return NULL
+
+
+cdef inline const uint8_t *after_name(const uint8_t *at, const uint8_t *end) noexcept nogil:
+    """Return what follows a plain display name and its `<`, or NULL."""
+    cdef bint is_quoted = False
+    while at < end:
+        if at[0] == c'"':
+            is_quoted = not is_quoted
+        elif is_quoted:
+            if at[0] == 92:  # a backslash
+                return NULL
+        elif at[0] == c"<":
+            return at + 1
+        elif at[0] == c"(" or at[0] == c"@":
+            return NULL
+        at += 1
+    return NULL
+
+
+cdef inline bint is_plain_address(const uint8_t *start, const uint8_t *end) noexcept nogil:
+    """True if the bytes are `header_summary._ADDRESS`."""
+    cdef const uint8_t *at = start
+    cdef int at_signs = 0
+    cdef uint8_t octet
+    while at < end:
+        octet = at[0]
+        if octet == c"@" and start < at < end - 1:
+            at_signs += 1
+        elif not (c"a" <= (octet | 32) <= c"z" or c"0" <= octet <= c"9" or octet in b"_.+=-"):
+            return False
+        at += 1
+    return at_signs == 1
 
 
 cdef bint read_options(const char *text, Py_ssize_t size, Py_ssize_t *declared_bytes, int *flags) noexcept nogil:

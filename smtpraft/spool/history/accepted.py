@@ -1,7 +1,7 @@
 """Accepted mail in an archive: stores the queue's journal, finds messages in it, and collects a message's story.
 
-A block is a MessagePack array of `JournalRecord`s. It is indexed by the addresses, ids and clients of the messages that
-it accepts, and by the numbers of the older messages that its other records refer to.
+A block is a MessagePack array of `JournalRecord`s. It is indexed by the addresses, ids, keys and clients of the
+messages that it accepts, and by the numbers of the older messages that its other records refer to.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from smtpraft.spool.history.scanning import (
     in_blocks,
     index_query,
     scan_blocks,
+    summary_terms,
     terms_of,
 )
 from smtpraft.spool.history.story import FAILURES, Acceptance, Story, StoryEvent
@@ -48,7 +49,7 @@ _OPERATIONS: Final = {
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_block: Final = msgspec.msgpack.Decoder(list[JournalRecord]).decode
 # The newest version of a header has defaults for the fields that older ones lack.
-_decode_accept: Final = msgspec.msgpack.Decoder(commands.JudgedAcceptHeader).decode
+_decode_accept: Final = msgspec.msgpack.Decoder(commands.SummaryAcceptHeader).decode
 _decode_outcomes: Final = msgspec.msgpack.Decoder(commands.FullOutcomesHeader).decode
 _decode_operator: Final = msgspec.msgpack.Decoder(commands.OperatorHeader).decode
 _decode_poison: Final = msgspec.msgpack.Decoder(commands.PoisonHeader).decode
@@ -97,6 +98,7 @@ def _block(records: Sequence[JournalRecord]) -> NewBlock:
         [header.trace for header in headers],
     )
     terms += client_terms({header.auth for header in headers}, {header.client_host for header in headers})
+    terms += summary_terms([header.summary for header in headers])
     numbers: list[int] = []
     marks: list[tuple[int, int]] = []
     for record in [record for record in records if record.op != ACCEPT]:
@@ -150,7 +152,7 @@ def records_of(block: StoredBlock) -> list[JournalRecord]:
     return _decode_block(block.data)
 
 
-def header_of(acceptance: bytes) -> FullAcceptHeader:
+def header_of(acceptance: bytes) -> commands.SummaryAcceptHeader:
     """Decode the header of an ACCEPT record, of any version."""
     return _decode_accept(acceptance)
 
@@ -194,7 +196,7 @@ def find_accepted(archive: Archive, scan: Scan) -> tuple[list[Position], Positio
         header = _decode_accept(record.header)
         recipients = header.recipients + original_recipients(header)
         return wanted.matches(
-            header.sender, recipients, header.message_id, header.trace, header.auth, header.client_host
+            header.sender, recipients, header.message_id, header.trace, header.auth, header.client_host, header.summary
         )
 
     blocks: Iterable[StoredBlock]

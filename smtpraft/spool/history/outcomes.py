@@ -47,6 +47,8 @@ class OutcomeEnvelope(Struct, array_like=True, frozen=True, gc=False):
     user: str
     recipients: list[str]
     """Only those that the outcome is about."""
+    header_from: str = ""
+    key: str = ""
 
 
 class OutcomeEvent(Struct, array_like=True, frozen=True, gc=False):
@@ -81,7 +83,15 @@ class OutcomeEvent(Struct, array_like=True, frozen=True, gc=False):
             ordinals = tuple(sorted(set(range(len(header.recipients))).difference(finished)))
         recipients = [header.recipients[ordinal] for ordinal in ordinals]
         envelope_id = "" if header.dsn is None else header.dsn.envelope_id
-        envelope = OutcomeEnvelope(header.message_id, envelope_id, header.sender, header.auth, recipients)
+        envelope = OutcomeEnvelope(
+            header.message_id,
+            envelope_id,
+            header.sender,
+            header.auth,
+            recipients,
+            header.summary.header_from,
+            header.summary.key,
+        )
         return replace(self, envelope=envelope)
 
 

@@ -20,9 +20,11 @@ from smtpraft.spool.history.scanning import (
     index_query,
     scan_blocks,
     shown_recipients,
+    summary_terms,
     terms_of,
 )
 from smtpraft.spool.selection import MailQuery
+from smtpraft.spool.types import NO_SUMMARY, HeaderSummary
 
 RECIPIENTS_MAX: Final = 4000  # the highest `smtp.max_recipients`, and 1000 that filters add
 _COUNTER_BITS: Final = 12
@@ -50,6 +52,7 @@ class RefusedMail(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_onl
     sender_results: str = ""
     rules: tuple[str, ...] = ()
     """The rules that had acted on the mail."""
+    summary: HeaderSummary = NO_SUMMARY
 
 
 encode_refusal: Final = msgspec.msgpack.Encoder().encode
@@ -79,6 +82,7 @@ def _block(records: Sequence[tuple[int, msgspec.Raw]]) -> NewBlock:
         {refusal.trace for refusal in refusals},
     )
     terms += client_terms({refusal.user for refusal in refusals}, {refusal.client_host for refusal in refusals})
+    terms += summary_terms([refusal.summary for refusal in refusals])
     first, last = records[0][0], records[-1][0]
     return NewBlock(Span(first, last, first >> _COUNTER_BITS, last >> _COUNTER_BITS), data, terms)
 
@@ -94,7 +98,13 @@ def find_refusals(
             (number >> _COUNTER_BITS, number, _shortened(refusal, wanted))
             for number, refusal in _decode_block(block.data)
             if wanted.matches(
-                refusal.sender, refusal.recipients, refusal.message_id, refusal.trace, refusal.user, refusal.client_host
+                refusal.sender,
+                refusal.recipients,
+                refusal.message_id,
+                refusal.trace,
+                refusal.user,
+                refusal.client_host,
+                refusal.summary,
             )
         ]
 

@@ -11,7 +11,7 @@ import msgspec
 
 from smtpraft.spool.history.archive import BLOCK_BYTES, NUMBER_MAX, IndexQuery, StoredBlock
 from smtpraft.spool.selection import NULL_SENDER, MailQuery, covers, keys_of
-from smtpraft.spool.types import DsnRequest
+from smtpraft.spool.types import DsnRequest, HeaderSummary
 
 SCAN_S: Final = 1.0  # after this time, a node answers with what it has found so far
 RECORD_BYTES: Final = 32  # about what a record needs besides its content
@@ -106,6 +106,12 @@ def client_terms(users: set[str], client_hosts: set[str]) -> list[str]:
     return [*map("u".__add__, users), *set(map(_network_term, client_hosts))]
 
 
+def summary_terms(summaries: Sequence[HeaderSummary]) -> list[str]:
+    """Return the terms under which `index_query` finds a block with mail of these authors and keys."""
+    authors = keys_of({summary.header_from for summary in summaries if summary.header_from})
+    return [*map("f".__add__, authors), *{"k" + summary.key for summary in summaries if summary.key}]
+
+
 def _network_term(host: str) -> str:
     """Return the term of an address's /24 or /48. It is the same for all text that is no address."""
     if ":" not in host:
@@ -144,7 +150,8 @@ def _clauses(wanted: MailQuery, indexed: Callable[[str], str]) -> list[list[str]
         (domain, ["s" + domain, "r" + domain]),
         (wanted.message_id, ["m" + wanted.message_id]),
         (wanted.trace, ["t" + wanted.trace[:-2]]),
-        (either, ["s" + either, "r" + either, "m" + wanted.any_message_id]),
+        (wanted.key, ["k" + wanted.key]),
+        (either, ["s" + either, "r" + either, "f" + either, "m" + wanted.any_message_id, "k" + wanted.any_key]),
     )
     return [terms for value, terms in clauses if value]
 

@@ -35,9 +35,12 @@ from smtpraft.cluster.base.queries import InvalidAnswer, Members
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import NotReplicated, OutcomeUnknown
+from smtpraft.features import Feature
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.history.accepted import header_of
 from smtpraft.spool.history.archive import NUMBER_MAX, Span, joined
 from smtpraft.spool.history.keeper import HistoryKeeper, HistoryProblem, NodeFindings, NodeStories
+from smtpraft.spool.history.outcomes import TrailsRequest
 from smtpraft.spool.history.queries import (
     ASK_S,
     FIND,
@@ -51,7 +54,7 @@ from smtpraft.spool.history.refusals import RefusedMail
 from smtpraft.spool.history.scanning import NEWEST, SCAN_S, Position, Scan, asked_recipients
 from smtpraft.spool.history.story import FAILURES, Story
 from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery
-from smtpraft.spool.types import MessageInfo, Recipient, number_of
+from smtpraft.spool.types import HeaderSummary, MessageInfo, Recipient, number_of
 from smtpraft.types import NodeId, node_order
 
 RESULT_STATES: Final = ("waiting", "held", "delivered", "returned", "deleted", "refused", "unknown")
@@ -59,6 +62,7 @@ FILTER_STATES: Final = (*STATES_IN_QUEUE, "delivered", "returned", "deleted", "r
 RESULTS_MAX: Final = 200
 ONE_SPELLING: Final = "it runs an older release, which misses other spellings of an address among its refusals"
 READ_INDEX_S: Final = 1.0
+SUMMARIES_S: Final = 1.0  # a history that hangs must not hold up the list of the queue
 SEARCH_S: Final = 3.0  # no further round begins after this time
 
 _T = TypeVar("_T")
@@ -159,10 +163,26 @@ class MailSearch:
         """Return the story of one message."""
         return (await self._stories([number], MailQuery(), {}, set()))[number]
 
+    @property
+    def knows_keys(self) -> bool:
+        """True if all nodes record keys against repeats, and understand `MailQuery.key`."""
+        return self._node.status().level >= Feature.AUTHORS
+
+    async def summaries(self, numbers: Sequence[int]) -> dict[int, HeaderSummary]:
+        """Return the summaries of those of these messages that this node's history has, and can read now."""
+        try:
+            async with asyncio.timeout(SUMMARIES_S):
+                trails = await asyncio.wrap_future(self._keeper.trails(TrailsRequest(list(numbers), [], through=0)))
+        except (Declined, TimeoutError):
+            return {}
+        return await asyncio.to_thread(
+            lambda: {number: header_of(header).summary for number, header in trails.acceptances.items()}
+        )
+
     async def _add_round(self, page: SearchResults, scan: Scan) -> None:
         """Add the next results to `page`, as far down as all sources have looked."""
         wanted = scan.wanted
-        needs_history = bool(wanted.message_id or wanted.trace)
+        needs_history = bool(wanted.message_id or wanted.trace or wanted.key)
         is_in_queue = wanted.state in STATES_IN_QUEUE
         request = FindRequest(
             scan,

@@ -10,10 +10,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from smtpraft.spool.commands import JudgedAcceptHeader
+from smtpraft.spool.commands import SummaryAcceptHeader
 from smtpraft.spool.history.scanning import Asked
 from smtpraft.spool.history_journal import REMARKS
-from smtpraft.spool.types import RecipientState
+from smtpraft.spool.types import NO_SUMMARY, HeaderSummary, RecipientState
 
 EVENTS_MAX: Final = 200  # of one story; those in the middle are left out
 EVENTS_FIRST: Final = 20
@@ -27,7 +27,7 @@ class Acceptance(msgspec.Struct, array_like=True, frozen=True):
 
     at_ms: int
     node: str
-    header: JudgedAcceptHeader
+    header: SummaryAcceptHeader
     size_bytes: int
     cause: int
     """For a notification: the number of the message that it is about."""
@@ -111,6 +111,11 @@ class Story(msgspec.Struct, array_like=True):
         if self.asked == other.asked:
             self.has_failure |= other.has_failure
             self.finished |= other.finished
+
+    @property
+    def summary(self) -> HeaderSummary:
+        """What the history has of the message's header."""
+        return NO_SUMMARY if self.acceptance is None else self.acceptance.header.summary
 
     @property
     def is_settled(self) -> bool:

@@ -269,6 +269,19 @@ async def test_a_correction_spares_a_recipient_that_was_also_reached_in_another_
         assert await site.release(capsys) == [ANN, "wrong1@far.example"]
 
 
+async def test_a_corrected_message_is_found_by_its_author_and_its_key(tmp_path: Path) -> None:
+    async with running(tmp_path) as site:
+        await site.post("aliases/put", name=INFO, targets=["wrong1@far.example"])
+        await site.send("wrong@lan.example", INFO, "From: billing@lan.example\r\nIdempotency-Key: invoice-7\r\n")
+        await site.post("aliases/put", name=INFO, targets=[ANN])
+        await site.post("queue/release", all=True)
+        await site.rest()
+        results = (await ask(site.session, "/v1/search?key=invoice-7"))[1]["results"]
+        assert [(each["state"], each["header_from"], each["subject"]) for each in results] == [
+            (state, "billing@lan.example", None) for state in ("delivered", "deleted")
+        ]
+
+
 async def test_a_release_that_broke_off_can_be_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def stopped(ids: object) -> int:
         raise Stopped

@@ -84,7 +84,7 @@ async def whole_path(folder: Path, config: Config) -> AsyncIterator[WholePath]:
     book = AddressBook(config, records=records, store=mailboxes, now_ms=client.now_ms, clock=loop.time)
     recipients = ConfirmedBook(book, records, is_known_elsewhere=lambda _: False)
     rules = AddressRules(smtp, ListIndex(), book.main_addresses)
-    corrections = Corrections(client, recipients, book.serves, rules, level)
+    corrections = Corrections(client, recipients, book.serves, rules, level, lambda: False)
     client.use_corrector(corrections)
     lease = FakeNode()
     lease.node_id = A

@@ -10,6 +10,8 @@ from typing import Any
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Stage
 
+AUTHOR = "billing@shop.example"
+
 
 async def send_with_id(node: DemoNode, sender: str, recipient: str, message_id: str, host: str = "127.0.0.1") -> str:
     """Return the reply that ends the transaction."""
@@ -20,7 +22,7 @@ async def send_with_id(node: DemoNode, sender: str, recipient: str, message_id: 
             client.mail(sender)
             code, text = client.rcpt(recipient)
             if code == 250:
-                code, text = client.data(f"Message-ID: {message_id}\r\nDate: today\r\n\r\ntext\r\n")
+                code, text = client.data(f"Message-ID: {message_id}\r\nDate: today\r\nFrom: {AUTHOR}\r\n\r\ntext\r\n")
             return f"{code} {text.decode()}"
 
     return await asyncio.to_thread(talk)

@@ -16,6 +16,7 @@ from smtpraft.spool.types import (
     Envelope,
     Expansion,
     Forwarded,
+    HeaderSummary,
     NoticeCopy,
     Outcome,
     Provenance,
@@ -28,7 +29,7 @@ from smtpraft.spool.types import (
 )
 from tests.rig.parts.spool import AppliedSpool, outcomes_command
 
-GOLDEN = [Path(__file__).parents[2] / "data" / f"spool_commands_v{version}.txt" for version in (1, 2, 3, 4, 7, 8)]
+GOLDEN = [Path(__file__).parents[2] / "data" / f"spool_commands_v{version}.txt" for version in (1, 2, 3, 4, 7, 8, 9)]
 
 
 def golden_commands() -> dict[str, bytes]:
@@ -60,6 +61,9 @@ def golden_commands() -> dict[str, bytes]:
             msgspec.structs.replace(envelope, trace="5be2-1", fingerprint=bytes(range(16))), [b"\r\nbody\r\n"]
         ),
         "accept-marked": commands.encode_accept(msgspec.structs.replace(envelope, provenance=provenance), [b"\r\n"]),
+        "accept-summary": commands.encode_accept(
+            msgspec.structs.replace(envelope, summary=HeaderSummary("a@b", "key", b"\xe9")), [b"\r\n"]
+        ),
         "outcomes-full": outcomes_command(
             Outcome(message_id(78), 9, (Result(0, 1, RecipientState.DELIVERED, 0, "2.0.0", "250", "mx", "plain"),)),
             names_servers=True,

@@ -35,6 +35,7 @@ from smtpraft.spool.types import (
     Envelope,
     Expansion,
     Forwarded,
+    HeaderSummary,
     MessageId,
     Outcome,
     Provenance,
@@ -64,6 +65,8 @@ UNUSUAL: Final = (
     Envelope("alice@example.org", ("bob@example.net",), held="quarantined"),
     replace(FULL, message_id="<zoë@example.org>"),
     replace(FULL, held="quarantined"),
+    replace(FULL, summary=HeaderSummary("zoë@example.org", "\x1b")),
+    replace(FULL, summary=HeaderSummary(subject=bytes(256))),
     replace(FULL, fingerprint=bytes(16)),
     replace(FULL, dsn=DsnRequest("", "", (("", "utf-8;zoë@example.net"),))),
     replace(FULL, provenance=Provenance(replaces=1 << 12)),
@@ -80,6 +83,9 @@ WITH_EXTRAS: Final = (
     replace(JUDGED, dsn=DSN),
     replace(JUDGED, dsn=DSN, provenance=EXPANDED),
     replace(JUDGED, provenance=EXPANDED),
+    replace(FULL, summary=HeaderSummary("billing@example.com")),
+    replace(LOGGED_IN, summary=HeaderSummary("", "invoice-7", bytes(range(56, 256)))),
+    replace(JUDGED, dsn=DSN, provenance=EXPANDED, summary=HeaderSummary("billing@example.com", "", b"Hello")),
 )
 USUAL: Final = (PLAIN, FULL, LOGGED_IN, JUDGED, replace(LOGGED_IN, recipients=ADDRESSES[:20]), *WITH_EXTRAS)
 REPLIES: Final = (

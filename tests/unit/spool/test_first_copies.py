@@ -17,7 +17,7 @@ from smtpraft.spool.database import fingerprints
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull
 from smtpraft.spool.first_copies import SCANNED_AT_ONCE
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.types import Envelope, Provenance, id_of_entry, number_of
+from smtpraft.spool.types import Envelope, HeaderSummary, Provenance, id_of_entry, number_of
 from tests.rig import long_forms
 from tests.rig.parts.spool import TWO, A, AppliedSpool, B, Single, replay
 
@@ -57,10 +57,11 @@ def test_a_new_key_is_answered_early_and_so_is_a_forgotten_one(bench: AppliedSpo
     [
         commands.encode_accept(keyed(), [b"text"]),
         commands.encode_accept(replace(keyed(), provenance=Provenance(copies=(1,))), [b"text"]),
+        commands.encode_accept(replace(keyed(), summary=HeaderSummary(key="1")), [b"text"]),
         commands.encode_accept(keyed(), [], upload=1, chunk_count=1, chunk_bytes=4),
         bytes((commands.ACCEPT, 255, 0, 0, 0, 0)),
     ],
-    ids=["whole", "with a provenance", "in chunks", "of a newer release"],
+    ids=["whole", "with a provenance", "with a summary", "in chunks", "of a newer release"],
 )
 def test_an_unapplied_copy_from_another_node_counts(bench: AppliedSpool, client: SpoolClient, command: bytes) -> None:
     bench.journal.command(command, B)

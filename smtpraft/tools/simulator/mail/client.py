@@ -171,7 +171,8 @@ class MailClient(Party):
         text = random.choice((b"", b".\r\n", b"..a line with dots\r\n", b"a line\r\n" * lines))
         # As relayed mail, the message gets neither `Date:` nor `Message-ID:` from the node.
         message_id = b"Message-ID: <%d@client.example>\r\n" % number if number % 4 else b""
-        content = b"Received: relay %d\r\nX-Letter: %d\r\n%b\r\n%b" % (number, number, message_id, text)
+        author = b"From: Author <a%d@client.example>\r\n" % number if number % 3 else b""
+        content = b"Received: relay %d\r\nX-Letter: %d\r\n%b%b\r\n%b" % (number, number, message_id, author, text)
         message = self._checker.write(tuple(recipients), content)
         message.node = self._node
         return message

@@ -19,6 +19,7 @@ from smtpraft.spool.history.search import ONE_SPELLING, FoundMessage, MailSearch
 from smtpraft.spool.selection import MailQuery, address_key
 from smtpraft.spool.types import (
     DsnRequest,
+    HeaderSummary,
     Outcome,
     RecipientState,
     Result,
@@ -58,6 +59,20 @@ async def test_each_filter_finds_its_mail(cluster: Cluster) -> None:
     assert await find(any_address="3@example.org", any_message_id="<3@example.org>") == [second]
     assert await find(sender="bob@example.net", recipient="bob@example.net") == await find(domain="@net") == []
     assert (await find(since_ms=second_ms), await find(until_ms=second_ms)) == ([third, second], [first])
+
+
+async def test_mail_is_found_by_its_author_and_its_key_at_a_node_that_lacks_it(cluster: Cluster) -> None:
+    cluster.b.stop()
+    invoice = cluster.accept("bob@example.net", summary=HeaderSummary("Billing+eu@Shop.example", "Invoice-7", b"Hi"))
+    cluster.b.start()
+    other = cluster.accept("bob@example.net", summary=HeaderSummary(key="invoice-7"))
+    find = cluster.b.find
+    assert await find(any_address="billing@shop.example") == await find(any_address="@shop.example") == [invoice]
+    assert await find(key="Invoice-7") == await find(any_address="@x", any_key="Invoice-7") == [invoice]
+    assert await find(key="invoice-7", state="waiting") == [other]
+    assert await find(sender="billing@shop.example") == await find(domain="@shop.example") == []
+    assert await find(any_address="<>") == []
+    assert (await cluster.b.search.story(number_of(invoice))).summary.subject == b"Hi"
 
 
 async def test_each_state_finds_its_mail(cluster: Cluster) -> None:
