@@ -109,13 +109,16 @@ def summary_lines(message: Mapping[str, object]) -> list[str]:
     return [f"{label}: {printable(str(message[name]))}" for name, label in _SUMMARY.items() if message.get(name)]
 
 
-def list_messages(client: ApiClient, arguments: Namespace, *, details: bool = True) -> int:
-    """Print the queue as `postqueue -p` does, as a table, or as `postqueue -j` does (one JSON object a line).
+def mailq(client: ApiClient, arguments: Namespace) -> int:
+    """Print the whole queue in the format of `postqueue -p`, without `summary_lines`: other programs parse it."""
+    _print_messages(client.queue(), arguments, is_filtered=False)
+    return Exit.OK
 
-    `details` adds `From:`, key and subject.
-    """
+
+def list_messages(client: ApiClient, arguments: Namespace) -> int:
+    """Print the queue as `postqueue -p` does, as a table, or as `postqueue -j` does (one JSON object a line)."""
     filters = filters_of(arguments, client)
-    found = client.queue(arguments.limit, filters, details=details)
+    found = client.queue(arguments.limit, filters, details=True)
     count = _print_messages(found, arguments, is_filtered=bool(filters))
     if count == arguments.limit:
         answer, _ = client.read("/v1/queue", filters | {"limit": "1", "recipients": "0", "total": "1"})

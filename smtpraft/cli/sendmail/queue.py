@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from functools import partial
 from typing import Final
 
 from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.endpoints import with_client
 from smtpraft.cli.parser import build_parser
-from smtpraft.cli.queue import list_messages
+from smtpraft.cli.queue import mailq
 
 _IDS_AT_ONCE: Final = 1000
 
 
 def show() -> int:
     """Print the queue as `mailq` does."""
-    return with_client(partial(list_messages, details=False))(build_parser("queue").parse_args(["queue", "list"]))
+    return with_client(mailq)(build_parser("queue").parse_args(["queue", "list"]))
 
 
 def flush(which: str) -> int:

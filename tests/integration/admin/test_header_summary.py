@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from smtpraft.admin.client.exits import Exit
+from smtpraft.cli.sendmail import queue as sendmail_queue
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import RuleSettings
 from smtpraft.features import Feature
@@ -145,7 +146,9 @@ async def test_hostile_fields_stay_short_text(tmp_path: Path, capsys: pytest.Cap
 
 
 @pytest.mark.slow
-async def test_the_commands_show_and_find_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_commands_show_and_find_them(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with daemon(tmp_path, rules=RULES, record_subjects=True) as (node, _):
         message = await send(node, INVOICE)
 
@@ -160,3 +163,7 @@ async def test_the_commands_show_and_find_them(tmp_path: Path, capsys: pytest.Ca
         assert lines[3:7] == ["ann@example.net", "(From: Billing@example.com)", "(Key: 2026-0042)", "(Subject: Grüße)"]
         assert summary(json.loads(await printed("queue", "list", "-j"))) == SHOWN
         assert "\nheader_from: Billing@example.com\n" in await printed("queue", "show", message)
+
+        monkeypatch.setenv("SMTPRAFT_ENDPOINTS", endpoint(node))
+        assert await asyncio.to_thread(sendmail_queue.show) == Exit.OK
+        assert [line.strip() for line in capsys.readouterr().out.splitlines()] == lines[:4] + lines[7:]
