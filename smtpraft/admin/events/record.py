@@ -49,7 +49,7 @@ _NOT_RECORDED: Final = (
 )
 
 
-class Change(Struct, frozen=True):
+class StoredChange(Struct, frozen=True):
     """A record in `Space.CHANGES`."""
 
     time: float
@@ -94,7 +94,7 @@ class ChangeRecord(Handlers):
         self._activity = activity
         self._node_id = node_id
         self._has_quorum = has_quorum
-        self._last: Change | None = None
+        self._last: StoredChange | None = None
 
     @get("/v1/changes", AccessRole.OPERATE)
     async def get_changes(self, query: ChangesQuery) -> ChangesView:
@@ -114,7 +114,7 @@ class ChangeRecord(Handlers):
         stored, match = self._records.of(Space.CHANGES), query.match.lower()
         for key in sorted([*stored, *(key for key in unsaved if key not in stored)], reverse=True):
             if not query.after or key < query.after:
-                change = unsaved.get(key) or msgspec.msgpack.decode(stored[key], type=Change).view()
+                change = unsaved.get(key) or msgspec.msgpack.decode(stored[key], type=StoredChange).view()
                 if match in change.text.lower() or match in change.author.lower():
                     yield change
 
@@ -127,7 +127,7 @@ class ChangeRecord(Handlers):
         route = f"{request.method} {endpoint.path}"
         if not (text := describe_change(route, request.match_info, body)):
             return None
-        change, earlier = Change(time.time(), self._node_id, author_of(request), text), self._last
+        change, earlier = StoredChange(time.time(), self._node_id, author_of(request), text), self._last
         if earlier and (earlier.author, earlier.text) == (change.author, text) and change.time - earlier.time < RUN_S:
             change = replace(earlier, result=UNKNOWN, count=earlier.count + 1)
         else:
@@ -163,10 +163,10 @@ class ChangeRecord(Handlers):
     async def _take_back(self, recording: Recording) -> None:
         await self._save_if_quick(recording.change.key, recording.earlier)
 
-    async def _save_if_quick(self, key: str, change: Change | None) -> bool:
+    async def _save_if_quick(self, key: str, change: StoredChange | None) -> bool:
         return self._records.level >= Feature.CHANGES and self._has_quorum() and await self._save(key, change, WAIT_S)
 
-    async def _save(self, key: str, change: Change | None, wait_s: float) -> bool:
+    async def _save(self, key: str, change: StoredChange | None, wait_s: float) -> bool:
         value = None if change is None else msgspec.msgpack.encode(change)
         try:
             async with asyncio.timeout(wait_s):
@@ -182,8 +182,8 @@ class Recording(Struct):
     route: str
     parameters: dict[str, str]
     body: Struct | None
-    change: Change
-    earlier: Change | None
+    change: StoredChange
+    earlier: StoredChange | None
     """The record as it was, if the request is counted in an existing one."""
     is_saved: bool = False
 

@@ -217,7 +217,7 @@ async def test_every_command_exits_with_78_if_its_token_is_refused(
         ("secret", "rekey"): ["--finish"],
         ("dkim", "import"): ["example.org", "key", "--selector", "s1"],
     }
-    at_the_socket = ("dkim", "import"), ("member", "move")
+    at_the_socket = ("dkim", "import"), ("member", "move"), ("token", "add")
     found = {}
     async with daemon(tmp_path / "data", token=b"r" * 32) as (node, _):
         port = "{}:{}".format(*node.admin.address)
