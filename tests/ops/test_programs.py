@@ -9,23 +9,28 @@ import os
 import re
 import shutil
 import signal
+import smtplib
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from benches.system import postfix
 from smtpraft.admin.client.exits import Exit
+from smtpraft.features import Feature
 from tests.manual import ROOT, blocks, to_type
+from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
 from tests.rig.cluster.previous import launch_previous, unbuilt, wait_level
 from tests.rig.cluster.search import search, send_with_id
+from tests.rig.cluster.settings import config_of
 from tests.rig.programs import missing, needed
 from tests.rig.servers.smtp_server import DISCONNECT, OK, Sink
 from tests.rig.smtp_client import send
@@ -45,6 +50,7 @@ CLIENTS: Final = {
 """By a word of its example: the interpreter, and the library."""
 KEY: Final = b"Idempotency-Key: invoice-4711\r\n"
 INVOICE: Final = KEY + b"From: shop@example.org\r\nSubject: Invoice 4711\r\n\r\nThank you.\r\n"
+LOGIN, PASSWORD = "shop@example.org", "a long password"
 FAULTS: Final = {"connect": "421 4.3.0 No majority", "mail": "451 4.3.0 No majority", "dot": DISCONNECT}
 
 
@@ -144,7 +150,9 @@ async def queued(node: RigNode, number: int) -> str:
 async def test_the_command_curl_and_the_webhook_report_a_delivery(tmp_path: Path) -> None:
     """The command and the webhook also lose their node, and the webhook's receiver fails twice."""
     needed("curl", "curl")
-    (tmp_path / "read-token").write_text("r" * 32)
+    authority = CertificateFolder(tmp_path)
+    (admin_token := tmp_path / "admin-token").touch(0o600)
+    admin_token.write_text("a" * 32)
     shutil.copy(ROOT / "docs/examples/webhook.py", tmp_path)
     posted: list[Any] = []
     failures = [500, 302]
@@ -155,29 +163,44 @@ async def test_the_command_curl_and_the_webhook_report_a_delivery(tmp_path: Path
         posted.append(await request.json())
         return web.Response(status=204)
 
-    async with Stage(tmp_path, settings=PATIENT) as stage, RawTestServer(receive) as receiver:
+    def submit(node: RigNode) -> str:
+        with smtplib.SMTP("127.0.0.1", node.smtp_port, "shop.example", LIMIT_S) as client:
+            client.starttls(context=authority.client())
+            client.login(LOGIN, PASSWORD)
+            client.mail(LOGIN)
+            client.rcpt("ann@example.net")
+            return client.data(INVOICE + os.urandom(8).hex().encode())[1].decode().split()[-1]
+
+    async with Stage(tmp_path, settings=PATIENT, start=False) as stage, RawTestServer(receive) as receiver:
         stage.witness.arrived = lambda *_: None  # this mail is not in the journal
-        nodes = stage.cluster.nodes
+        nodes, tls = stage.cluster.nodes, msgspec.to_builtins(authority.files("127.0.0.1"))
+        for node in nodes:
+            node.configure(smtp={"mx_logins": True}, tls=tls, admin={"token_file": str(admin_token)})
+            node.admin_socket = node.directory / "data/admin.sock"
+        await stage.cluster.start()
         await wait_level(stage.cluster)
+        await nodes[1].socket_api("/v1/users/add", {"name": LOGIN, "password": PASSWORD})
         addresses = {f"10.0.0.{at}:8025": f"127.0.0.1:{node.admin_port}" for at, node in enumerate(nodes, 1)}
-        environ = {"SMTPRAFT_ENDPOINTS": ",".join(addresses.values())}
         addresses["10.0.0.9:8080"] = f"127.0.0.1:{receiver.port}"
-        command, curl, webhook = (
+        token, command, curl, webhook = (
             re.sub(r"10\.0\.0\.\d:\d+", lambda found: addresses[found[0]], text) for text in to_type(PAGE, "Outcomes")
         )
-        ids = [await queued(nodes[1], 1)]
+        async with shell(token, tmp_path, SMTPRAFT_CONFIG=str(config_of(nodes[0]))) as process:
+            assert await process.wait() == 0
+        await queued(nodes[1], 1)  # without the login, so the token must not show it
+        ids = [await asyncio.to_thread(submit, nodes[1])]
         async with shell(curl, tmp_path) as process:
             (event,) = json.loads((await process.communicate())[0])["events"]
-        assert (event["queue_id"], event["what"], event["message_id"]) == (ids[0], "delivered", "<1@example.org>")
+        assert (event["queue_id"], event["what"], event["key"]) == (ids[0], "delivered", "invoice-4711")
         (shown,) = (x.text for x in blocks(PAGE) if x.section == "Outcomes" and x.language == "text")
         assert list(json.loads(shown)) == list(event)
-        async with shell(command, tmp_path, **environ) as process:
+        async with shell(command, tmp_path) as process:
             assert json.loads((await process.communicate())[0])["id"] == event["id"]
 
-        async with shell(f"{command.strip()} --follow", tmp_path, **environ) as process, shell(webhook, tmp_path):
+        async with shell(f"{command.strip()} --follow", tmp_path) as process, shell(webhook, tmp_path):
             assert process.stdout is not None
             for number in (2, 3):
-                ids.append(await queued(nodes[1], number))
+                ids.append(await asyncio.to_thread(submit, nodes[1]))
                 assert json.loads(await asyncio.wait_for(process.stdout.readline(), LIMIT_S))["queue_id"] == ids[-1]
                 await until(lambda: len(posted) >= len(ids), "the events are posted")
                 if number == 2:
@@ -185,7 +208,7 @@ async def test_the_command_curl_and_the_webhook_report_a_delivery(tmp_path: Path
             last = int(posted[-1]["id"].partition(".")[0])
             await until(lambda: int((tmp_path / "webhook.cursor").read_text().partition("-")[2]) >= last, "the cursor")
         async with shell(webhook, tmp_path):
-            ids.append(await queued(nodes[2], 4))
+            ids.append(await asyncio.to_thread(submit, nodes[2]))
             await until(lambda: len(posted) >= len(ids), "the webhook goes on after its restart")
         assert [event["queue_id"] for event in posted] == ids
 
@@ -231,6 +254,36 @@ async def test_beside_the_last_release_the_feed_is_right_or_says_why_not(
         assert await delivered(upgraded) == ids
         await until(lambda: is_answered(new), "the nodes are connected")
         assert await delivered(new) == ids
+
+
+async def test_the_last_release_reads_a_history_with_copies_of_envelopes(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """The old node keeps the level down. The new one restarts, deletes a message, and is then taken back."""
+    release = unbuilt("730a73f6", tmp_path_factory)
+    async with Stage(tmp_path, count=2, start=False, settings=PATIENT) as stage:
+        await stage.witness.close()
+        cluster = stage.cluster
+        old, new = cluster.nodes
+        launch_previous(old, release, HISTORY__KEEP_S="0")
+        await cluster.restart(new)
+        await wait_level(cluster, Feature.REPEATS)
+        message = await queued(new, 1)
+        await new.api("/v1/queue/hold", {"ids": [message]})
+        stage.terminate(new)
+        await until(lambda: not new.running, "the node stops")
+        await cluster.restart(new)
+        await new.api("/v1/queue/delete", {"ids": [message]})
+        events = (await new.api("/v1/outcomes"))["events"]
+        assert (events[-1]["what"], events[-1]["recipients"]) == ("deleted", ["ann@example.net"])
+
+        stage.terminate(new)
+        await until(lambda: not new.running, "the node stops")
+        launch_previous(new, release)
+        await cluster.wait_ready(new)
+        read = (await new.api("/v1/outcomes"))["events"]
+        assert [(x["id"], x["recipients"]) for x in read] == [(x["id"], x["recipients"]) for x in events]
+        assert (await new.api(f"/v1/queue/{message}/trace"))["steps"][-1]["what"] == "deleted"
 
 
 async def is_answered(node: RigNode) -> bool:
