@@ -201,14 +201,13 @@ class DocumentHandlers(Handlers):
                 is_local=is_local(request),
                 dry_run=body.dry_run,
             )
-        diff = await self._diff(change.revision, body.text) if body.dry_run else None
-        return DocumentEditView(**asdict(change), diff=UNSET if diff is None else diff)
+        return await self._edit_view(change, body.text if body.dry_run else None)
 
     @post("/v1/config/undo", errors=(409, 422), timeout_s=CHANGE_S)
-    async def undo_config(self, request: web.Request, body: UndoRequest) -> DocumentChange:
+    async def undo_config(self, request: web.Request, body: UndoRequest) -> DocumentEditView:
         """Make an earlier text the next revision, with the checks of any change."""
         with document_errors():
-            return await self.document.undo(
+            change = await self.document.undo(
                 body.revision,
                 expected=body.expected,
                 author=body.author,
@@ -216,6 +215,9 @@ class DocumentHandlers(Handlers):
                 is_local=is_local(request),
                 dry_run=body.dry_run,
             )
+        number = change.revision - 1 if body.revision is None else body.revision
+        earlier = await self.document.read(number, linearizable=False) if body.dry_run else None
+        return await self._edit_view(change, earlier[1] if earlier else None)
 
     @post(
         "/v1/config/adopt",
@@ -234,6 +236,11 @@ class DocumentHandlers(Handlers):
         """Let each node run from its own files again."""
         with document_errors():
             return await self.document.detach(author=body.author, force=body.force)
+
+    async def _edit_view(self, change: DocumentChange, tried: str | None) -> DocumentEditView:
+        """Return the answer to a change. `tried` is the text of a dry run."""
+        diff = None if tried is None else await self._diff(change.revision, tried)
+        return DocumentEditView(**asdict(change), diff=UNSET if diff is None else diff)
 
     async def _diff(self, number: int, text: str) -> str | None:
         """Return the diff from revision `number` to `text`, or None if that revision's text is not kept."""

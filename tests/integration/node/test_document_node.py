@@ -65,6 +65,8 @@ async def test_a_dry_run_and_a_revision_come_with_their_diff(tmp_path: Path) -> 
         assert diff.splitlines()[1:3] == ["-# one", "+# two"]
         assert "diff" not in (await ask(session, "/v1/config", edit))[1]
         assert [(await ask(session, f"/v1/config/revisions/{at}"))[1]["diff"] for at in (1, 2)] == [None, diff]
+        back = (await ask(session, "/v1/config/undo", {"dry_run": True}))[1]["diff"]
+        assert back.splitlines()[1:3] == ["-# two", "+# one"]
 
 
 async def test_a_backup_has_the_postmaster_of_a_revision_that_is_not_applied_yet(tmp_path: Path) -> None:
