@@ -1,11 +1,6 @@
 """The status page, the API description, and the routes for the page: events, headers and the client's role.
 
-In the page's search for mail:
-
-- "Told to retry" marks a refusal with a 4xx reply: the sender still has the message.
-- "Block" and "Allow" put the sender, domain or client on a list. These buttons appear for mail that was sent without a
-  login.
-- Control characters in addresses, headers and replies are shown as codes.
+`smtpraft help manual page` describes the page. Its files are in `page/`.
 """
 
 from __future__ import annotations
@@ -52,8 +47,8 @@ _FILES: Final = {
     "index.html": ("index.html",),
     "page.css": ("page.css",),
     "page.js": (
-        *("elements.js", "requests.js", "charts.js", "mail.js", "domains.js", "nodes.js"),
-        *("settings.js", "events.js", "page.js"),
+        *("elements.js", "requests.js", "login.js", "views.js", "charts.js", "nodes.js", "events.js"),
+        *("mail.js", "story.js", "settings.js", "domains.js", "team.js", "page.js"),
     ),
     "people.js": ("people.js", "rules.js"),
 }

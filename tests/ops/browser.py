@@ -24,7 +24,8 @@ ANSWER_S: Final = 60.0  # Chromium draws in software; what the page must do in t
 _CLICK: Final = """one => {
   one?.scrollIntoView({block: "center"});
   const box = one?.getClientRects()[0];
-  if (!box || !one.contains(document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2))) return false;
+  if (!box || one.disabled) return false;
+  if (!one.contains(document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2))) return false;
   one.focus();
   one.click();
   return true;
@@ -38,8 +39,9 @@ class Navigated(Exception):
 class Page:
     """One tab. `complaints` are what its console and the browser had to say against it."""
 
-    def __init__(self, connection: ClientConnection) -> None:
+    def __init__(self, connection: ClientConnection, port: str) -> None:
         self._connection = connection
+        self._port = port
         self._numbers = itertools.count(1)
         self.complaints: list[str] = []
         self.requested: list[str] = []
@@ -77,10 +79,27 @@ class Page:
             case "Page.javascriptDialogOpening":
                 self.dialogs += 1
 
+    @contextmanager
+    def another_window(self) -> Iterator[Page]:
+        """Yield an empty tab in a new window. It shares no `sessionStorage` with this one."""
+        target = self.call("Target.createTarget", url="about:blank", newWindow=True)["targetId"]
+        try:
+            with connect(f"ws://127.0.0.1:{self._port}/devtools/page/{target}", max_size=None) as connection:
+                yield Page(connection, self._port)
+        finally:
+            self.call("Target.closeTarget", targetId=target)
+
     def open(self, url: str) -> None:
-        """Go there; return when the document is read."""
+        """Go there; return when the document is read. The page may have changed the URL's fragment by then."""
         self.call("Page.navigate", url=url)
-        self.wait(f"location.href === {json.dumps(url)} && document.readyState !== 'loading'", ANSWER_S)
+        address = json.dumps(url.partition("#")[0])
+        self.wait(f"location.href.split('#')[0] === {address} && document.readyState !== 'loading'", ANSWER_S)
+
+    def follow(self, *labels: str) -> None:
+        """Click these links of the page's navigation in turn; return when the last one is the current one."""
+        for label in labels:
+            self.click("nav a", label)
+            self.wait_text("nav a[aria-current]", label)
 
     def look(self, width: int, height: int, *, dark: bool = False, phone: bool = False) -> None:
         """Be a screen of this size, light or dark."""
@@ -123,6 +142,10 @@ class Page:
         """Return the number of elements that match."""
         return int(self.run(f"{_all(selector)}.length"))
 
+    def shown(self, selector: str) -> list[str]:
+        """Return the texts of the elements that match and are not hidden."""
+        return list(self.run(f"{_all(selector)}.filter(one => one.checkVisibility()).map(one => one.textContent)"))
+
     def wait_text(self, selector: str, part: str) -> None:
         """Return when an element that matches has `part` in its text."""
         began = time.monotonic()
@@ -139,6 +162,15 @@ class Page:
         """Replace the text of an input, and press Enter there."""
         self.run(f"(one => (one.value = {json.dumps(text)}, one.focus()))({_all(selector)}[0])")
         self.press("Enter", code=13, text="\r")
+
+    def write(self, selector: str, text: str) -> None:
+        """Type text at the beginning of a text box."""
+        self.run(f"(one => (one.focus(), one.setSelectionRange(0, 0)))({_all(selector)}[0])")
+        self.call("Input.insertText", text=text)
+
+    def value(self, selector: str) -> str:
+        """Return the value of an input or a text box."""
+        return str(self.run(f"{_all(selector)}[0].value"))
 
     def press(self, key: str, *, code: int = 0, text: str = "") -> None:
         """Press and release a key."""
@@ -192,7 +224,7 @@ def browser(directory: Path) -> Iterator[Page]:
             tabs = json.load(answer)
         (tab,) = [tab for tab in tabs if tab["type"] == "page"]
         with connect(tab["webSocketDebuggerUrl"], max_size=None) as connection:
-            yield Page(connection)
+            yield Page(connection, port)
     finally:
         process.kill()
         process.wait()

@@ -153,10 +153,11 @@ class PageCluster:
         sender: str = "ann@example.net",
         name: str = "",
         rest: bytes = b"\r\nhello\r\n",
+        client_address: str = "127.0.0.1",
     ) -> str:
-        """Send a message, and return its Message-ID. `rest` follows that header field."""
+        """Send a message, and return its Message-ID. `rest` follows that header field. Only 127.0.0.1 may relay."""
         name = name or f"<{next(self._numbers)}@page.example>"
-        with smtplib.SMTP("127.0.0.1", node.smtp_port, "client.example", timeout=LIMIT_S) as client:
+        with smtplib.SMTP("127.0.0.1", node.smtp_port, "client.example", LIMIT_S, (client_address, 0)) as client:
             options = [] if (sender + to).isascii() else ["SMTPUTF8"]
             client.sendmail(f"<{sender}>", [to], f"Message-ID: {name}\r\n".encode() + rest, options)
         return name

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import pytest
 
@@ -58,7 +58,7 @@ def page(tab: Page, rig: PageCluster) -> Iterator[Page]:
     for server in (rig.store, rig.relay):
         server.rule = replying()
     rig.ask(rig.nodes[0], "/v1/queue/delete", {"all": True})
-    assert [text for text in tab.complaints if not re.search(r"status of (40[013]|422)|net::ERR_", text)] == []
+    assert [text for text in tab.complaints if not re.search(r"status of (40[0139]|422)|net::ERR_", text)] == []
     assert tab.run("window.hacked") is None
     assert tab.dialogs == 0
     assert all(url.startswith((*map(url_of, rig.nodes), "data:")) for url in tab.requested), tab.requested
@@ -73,6 +73,31 @@ def load(page: Page, rig: PageCluster, token: str) -> None:
     page.run(f"sessionStorage.setItem('smtpraft-token', {json.dumps(token)}); window.previous = true")
     page.call("Page.navigate", url=url_of(rig.nodes[0]))
     page.wait("!window.previous && document.readyState === 'complete'")
+
+
+def search(page: Page, text: str, field: str = "q") -> None:
+    """Go to the view Mail unless it is shown, and search with this text in one field."""
+    if not page.shown("#search-form"):
+        page.follow("Mail")
+    if field != "q" and not page.run("document.getElementById('filters').open"):
+        page.click("#filters summary")
+    page.enter(f"#search-form [name={field}]", text)
+
+
+def confirm(page: Page) -> None:
+    page.click("#change-do")
+    page.wait("!document.getElementById('change').open")
+
+
+def log_in(page: Page, token: str, role: str) -> None:
+    page.wait("document.getElementById('login')?.open")
+    page.enter("#token", token)
+    page.wait(f"document.body?.dataset.role === '{role}'")
+
+
+def change_token(page: Page, token: str, role: str) -> None:
+    page.click("#log-out")
+    log_in(page, token, role)
 
 
 def found(rig: PageCluster, name: str) -> Any:
@@ -94,7 +119,7 @@ def deferred(rig: PageCluster) -> str:
 
 
 def open_story(page: Page, text: str) -> None:
-    page.enter("#search-text", text)
+    search(page, text)
     page.wait_text("#search-status", "1 result")
     page.click("#result-rows button")
     page.wait("document.querySelector('#message[open] .steps li') !== null")
@@ -102,8 +127,7 @@ def open_story(page: Page, text: str) -> None:
 
 def use_remedy(page: Page, label: str) -> None:
     page.click("#troubles button", label)
-    page.click("#change-do")
-    page.wait("!document.getElementById('change').open")
+    confirm(page)
 
 
 def in_three_looks(page: Page, path: Path, *, whole: bool = True) -> None:
@@ -131,27 +155,27 @@ def test_a_search_finds_delivered_returned_and_refused_mail_of_other_nodes(page:
     with pytest.raises(smtplib.SMTPRecipientsRefused):
         rig.send(third, "nobody@example.org", sender=sender)
     until_blocking(lambda: rig.ask(second, f"/v1/search?sender={sender}&state=refused")["results"])
-    page.enter("#search [name=sender]", sender)
+    search(page, sender, "sender")
     page.wait_text("#search-status", "3 results")
     assert page.text("#result-rows .pill").split() == ["refused", "returned", "delivered"]
     page.click("#result-rows button")
     page.wait_text("#message[open]", "Refused by")
     assert "node-3: " in page.text("#message .steps")
-    assert page.count("#message-actions button") == 0
+    assert page.shown("#message-actions button") == ["Block…", "Allow…"]
     page.press("Escape", code=27)
-    page.run("document.querySelector('#search [name=state]').value = 'delivered'")
+    page.run("document.querySelector('#search-form [name=state]').value = 'delivered'")
     open_story(page, "search.example")
     assert {"accepted", "delivered"} <= set(page.text("#message .steps b").split())
     assert "saved" in page.text("#message .steps")
 
 
 def test_a_search_reports_bad_input_no_results_and_more_results(page: Page, rig: PageCluster) -> None:
-    page.enter("#search-text", "bert")
-    page.wait_text("#search-notes", "A part of an address finds nothing")
-    page.enter("#search-text", "")
-    page.enter("#search [name=recipient]", "bert")
+    search(page, "bert")
+    page.wait_text("#result-rows", "A part of an address finds nothing")
+    search(page, "")
+    search(page, "bert", "recipient")
     page.wait_text("#search-status", "recipient must be an address")
-    page.enter("#search [name=recipient]", "many@example.org")
+    search(page, "many@example.org", "recipient")
     page.wait_text("#search-status", "Nothing found.")
     names = [rig.send(rig.nodes[0], "many@example.org") for _ in range(21)]
     wait_step(rig, names[-1], "delivered")
@@ -171,13 +195,14 @@ def test_a_search_is_limited_to_a_client_or_a_login(page: Page, rig: PageCluster
         ("client", "127.0.0.0/8", "1 result"),
         ("user", "ann@example.org", "Nothing found"),
     ):
-        page.enter(f"#search [name={name}]", value)
+        search(page, value, name)
         page.wait_text("#search-status", status)
 
 
 def test_a_search_is_limited_to_the_chosen_time(page: Page, rig: PageCluster) -> None:
     name = deferred(rig)
-    page.run("document.querySelector('#search [name=since]').value = '3600'")
+    page.follow("Mail")
+    page.run("document.querySelector('#search-form [name=within]').value = '3600'")
     open_story(page, name)
     page.click("#message-close")
     page.wait("!document.getElementById('message').open")
@@ -196,7 +221,7 @@ def test_retry_delivers_a_deferred_message(page: Page, rig: PageCluster, picture
     page.wait_text("#message .pill", "delivered")
     assert sum(name.encode() in mail.content for mail in rig.store.received) == 1
     assert page.text("#result-rows .pill") == "delivered"
-    assert page.count("#message-actions button") == 0
+    assert page.shown("#message-actions button") == ["Block…", "Allow…"]
 
 
 def test_hold_and_release_work_on_a_phone(page: Page, rig: PageCluster) -> None:
@@ -214,13 +239,15 @@ def test_hold_and_release_work_on_a_phone(page: Page, rig: PageCluster) -> None:
 
 def test_held_mail_does_not_wait_and_the_change_shows_with_its_author(page: Page, rig: PageCluster) -> None:
     message = found(rig, deferred(rig))["id"]
-    page.wait_text("#message-rows", message)
+    page.follow("Mail")
+    page.wait_text(f"#waiting-rows [data-id='{message}']", "deferred")
     rig.ask(rig.nodes[2], "/v1/queue/hold", {"ids": [message]})
-    page.wait_text("#held:not([hidden])", message)
-    page.wait_text("#message-rows", "No mail is waiting.")
+    page.wait_text(f"#held-rows [data-id='{message}']", "held")
+    page.wait_text("#waiting-rows", "No mail is waiting")
+    page.follow("Status")
     page.wait_text("#tiles", "Waiting0and 1 held")
-    page.wait_text("#destination-rows", "Nothing waits.")
-    page.wait_text("#events", "1 message heldby an operator at 127.0.0.1, on node-3")
+    page.wait_text("#destination-rows", "Nothing waits")
+    page.wait_text("#events", f"1 message held: {message}by an operator at 127.0.0.1, on node-3")
 
 
 def test_who_sends_most_leads_to_their_mail(page: Page, rig: PageCluster) -> None:
@@ -228,20 +255,20 @@ def test_who_sends_most_leads_to_their_mail(page: Page, rig: PageCluster) -> Non
     with smtplib.SMTP("127.0.0.1", rig.nodes[2].smtp_port, "a.example", source_address=("127.0.0.3", 0)) as client:
         client.sendmail(f'<"{MARKUP}"@bulk.example>', recipients, b"Message-ID: <bulk@page.example>\r\n\r\n")
     wait_step(rig, "<bulk@page.example>", "done")
-    load(page, rig, OPERATOR_TOKEN)
+    page.follow("Mail", "Top senders")
     page.wait_text("#sender-rows tr:first-child td", f'127.0.0.3 no login\n"{MARKUP}"@bulk.example\n1\n60')
-    page.click("#sender-rows button")
+    page.click("#sender-rows a")
     page.wait_text("#search-status", "1 result")
 
 
-def test_only_an_operator_sees_remedies_changes_and_senders(page: Page, rig: PageCluster) -> None:
+def test_only_an_operator_sees_remedies_and_changes(page: Page, rig: PageCluster) -> None:
     rig.ask(rig.nodes[1], "/v1/destinations/suspend", {"destination": "direct.example"})
     load(page, rig, READ_TOKEN)
     page.wait_text("#verdict", "suspended")
-    page.click("#operate")
-    assert "/etc/smtpraft/admin-token" in page.text("#login")
-    assert page.count("#troubles button, #events [data-kind=change], #sender-rows tr") == 0
-    page.enter("#token", OPERATOR_TOKEN)
+    assert page.count("#troubles button, #events [data-kind=change]") == 0
+    page.follow("Mail")
+    assert page.shown("#banner") == [page.text("#verdict")]
+    change_token(page, OPERATOR_TOKEN, "operate")
     page.wait_text("#events", "Delivery to direct.example suspended")
     use_remedy(page, "Resume")
     page.wait_text("#verdict", HEALTHY)
@@ -250,7 +277,8 @@ def test_only_an_operator_sees_remedies_changes_and_senders(page: Page, rig: Pag
 def test_delete_asks_first(page: Page, rig: PageCluster) -> None:
     name = deferred(rig)
     page.look(*DESKTOP, dark=True)
-    page.click("#message-rows button", found(rig, name)["id"])
+    page.follow("Mail")
+    page.click(f"#waiting-rows [data-id='{found(rig, name)['id']}'] .to")
     page.click("#message-actions button", "Delete")
     page.wait_text("#change[open]", "cannot be undone")
     assert page.run("document.activeElement.textContent") == "Cancel"
@@ -272,6 +300,9 @@ def test_a_message_is_found_and_held_by_keyboard(page: Page, rig: PageCluster) -
         pytest.fail(f"Tab does not reach {condition}")
 
     name = deferred(rig)
+    tab_to("hash === '#mail'")
+    page.press("Enter", code=13, text="\r")
+    page.wait_text("nav a[aria-current]", "Mail")
     tab_to("id === 'search-text'")
     page.call("Input.insertText", text=name)
     page.press("Enter", code=13, text="\r")
@@ -285,6 +316,12 @@ def test_a_message_is_found_and_held_by_keyboard(page: Page, rig: PageCluster) -
     assert "Delete" not in page.run("document.activeElement.textContent")
     page.press("Escape", code=27)
     page.wait("document.activeElement.matches('#result-rows button')")
+    page.wait("document.querySelector('#result-rows input') !== null")
+    page.run("document.getElementById('search-text').focus()")
+    tab_to("matches('#result-rows input')")
+    page.press(" ", code=32, text=" ")
+    assert page.shown("[data-release]") == ["Release 1 message…"]
+    page.follow("Status")
     tab_to("name === 'period'")
     page.press("ArrowRight", code=39)
     page.wait_text("#chart-note", "half hour")
@@ -301,16 +338,51 @@ def test_a_wrong_token_is_named_and_a_reader_has_no_actions(page: Page, rig: Pag
     assert page.text("#login-error") == ""
     page.enter("#token", "wrong")
     page.wait_text("#login[open]", "does not accept that token")
-    page.enter("#token", READ_TOKEN)
-    page.wait("document.getElementById('operate').checkVisibility()")
+    assert "/etc/smtpraft/admin-token" in page.text("#login")
+    log_in(page, READ_TOKEN, "read")
+    assert page.shown("nav a") == ["Status", "Mail", "Settings"]
     open_story(page, name)
-    assert page.count("#message-actions button") == 0
-    page.press("Escape", code=27)
-    page.click("#operate")
-    page.enter("#token", OPERATOR_TOKEN)
-    page.wait("!document.getElementById('operate').checkVisibility()")
-    page.click("#result-rows button")
-    page.wait_text("#message-actions", "Delete")
+    assert page.shown("#message button") == ["✕"]
+    page.open(f"{url_of(rig.nodes[0])}#people")
+    page.wait_text("#denied-note", "needs the role operate, and yours is read")
+    page.click("#other-token")
+    log_in(page, OPERATOR_TOKEN, "operate")
+    page.wait_text("#user-rows", "Nobody can log in")
+    page.click("#log-out")
+    page.wait("document.getElementById('login')?.open")
+    assert page.run("[sessionStorage.length, location.hash]") == [0, ""]
+
+
+def test_a_view_has_a_url_and_only_the_shown_one_is_polled(page: Page, rig: PageCluster, pictures: Path) -> None:
+    def asked() -> list[str]:
+        page.run("0")  # takes note of the requests so far
+        return [urlsplit(url).path for url in page.requested[first:]]
+
+    deferred(rig)
+    for *labels, url in (
+        ("People", "people"),
+        ("Settings", "settings"),
+        ("Tokens", "settings/tokens"),
+        ("Changes", "settings/changes"),
+        ("Mail", "Blocks and bans", "mail/blocks"),
+        ("Messages", "mail"),
+    ):
+        page.follow(*labels)
+        assert page.run("location.hash") == f"#{url}"
+        in_three_looks(page, pictures / f"view-{url.replace('/', '-')}")
+    assert page.count("#no-document:not([hidden])") == 1
+    first = len(page.requested)
+    until_blocking(lambda: asked().count("/v1/queue") >= 5, "the other views would have polled by now")
+    assert set(asked()) == {"/v1/queue"}
+    search(page, "bert@example.org")
+    assert page.run("location.hash") == "#mail?q=bert@example.org"
+    page.run("history.back()")
+    page.wait("document.getElementById('waiting').checkVisibility()")
+    assert page.value("#search-text") == ""
+    page.open(f"{url_of(rig.nodes[0])}#mail?state=%22&within=x&q=%ff{quote(MARKUP)}")
+    page.wait_text("#search-status", "no mail has this Message-ID")
+    page.open(f"{url_of(rig.nodes[0])}#constructor")
+    page.wait_text("#views [aria-current]", "Status")
 
 
 def test_a_page_of_another_origin_cannot_delete(page: Page, rig: PageCluster) -> None:
@@ -338,9 +410,11 @@ def test_markup_and_bidi_controls_of_strangers_stay_text(page: Page, rig: PageCl
     assert "\u202e" not in page.run("document.documentElement.outerHTML")
     page.press("Escape", code=27)
     rig.send(rig.nodes[1], "bert@example.org", sender=sender, name=name, rest=rest)
-    page.wait_text("#message-rows", "later")
+    page.follow("Mail")
+    page.wait_text("#waiting-rows", "later")
     open_story(page, "evil.example")
-    page.wait_text("#message", "Subject")
+    page.click("#message button", "Show its header")
+    page.wait_text("#message-header", "Subject")
     story = page.text("#message")
     for shown in (f'"{MARKUP}"@', "\\u{202e}&lt;b&gt;", f"4.2.1 {MARKUP}", "\\u{2067}x"):
         assert shown in story
@@ -404,7 +478,7 @@ def test_one_outlier_does_not_flatten_the_latency_chart(page: Page, pictures: Pa
 def test_domains_show_their_records_and_certificates(page: Page, rig: PageCluster, pictures: Path) -> None:
     rig.zone.names["_dmarc.example.org"] = {"TXT": ["v=DMARC1; p=reject"]}
     assert "_dmarc.example.org" not in rig.zone.asked, "DNS is asked only on request"
-    page.click("#domains summary")
+    page.follow("Settings", "Domains")
     page.wait_text("#dns-status", "DNS was checked")
     assert f"delivered to lmtp://127.0.0.1:{rig.store.port}" in page.text("[data-domain='example.org'] h3")
     assert "rightTXT _dmarc.example.org" in page.text("[data-domain='example.org'] li")
@@ -415,7 +489,6 @@ def test_domains_show_their_records_and_certificates(page: Page, rig: PageCluste
     assert len(rig.zone.asked) == asked
     page.click("#dns-check")
     page.wait("performance.getEntriesByName(`${location.origin}/v1/domains?check=1`).length === 2")
-    page.click("#raft summary")
     in_three_looks(page, pictures / "domains")
 
 
@@ -450,14 +523,15 @@ def test_the_headline_shows_a_dead_mail_store(
     token = ["--token-file", str(rig.cluster.directory / "read")]
     assert main(["status", "--endpoints", f"127.0.0.1:{rig.nodes[2].admin_port}", *token]) == 0
     assert reason in capsys.readouterr().err
-    page.wait_text(".hero + #waiting", "bert@example.org")
     page.wait_text("#events [data-kind=outage]", f"421 4.3.0 {MARKUP}")
     in_three_looks(page, pictures / "store-down")
+    page.click("#troubles a", "Show the waiting mail")
+    page.wait_text("#waiting-rows", "bert@example.org")
+    page.click("#banner")
     rig.store.rule = replying()
     use_remedy(page, "Retry now")
     wait_step(rig, name, "delivered")
     page.wait_text("#verdict.good", HEALTHY)
-    assert page.count(".hero + #search") == 1
 
 
 def test_the_headline_shows_a_dead_mail_store_although_no_mail_is_queued(page: Page, rig: PageCluster) -> None:
@@ -470,6 +544,8 @@ def test_the_headline_shows_a_dead_mail_store_although_no_mail_is_queued(page: P
     page.wait_text("#troubles", "the user database is gone")
     open_story(page, "never.seen@example.org")
     assert page.text("#result-rows .pill.warn") == page.text("#message .steps .warn") == "told to retry"
+    page.click("#message-close")
+    page.follow("Status")
     page.wait("document.querySelector('[data-series=\"told to retry\"] rect') !== null")
     rig.store.rule = replying()
     page.wait_text("#verdict.good", HEALTHY)
@@ -489,7 +565,9 @@ def test_the_headline_shows_kept_mail_and_releases_it(page: Page, rig: PageClust
     rig.send(rig.nodes[2], "dora@example.net")
     page.wait_text("#verdict.warn", "1 message failed, and no sender could be told")
     assert "send_as" in page.text("#troubles .remedy")
+    page.follow("Mail")
     page.wait_text("#held-rows .pill", "kept")
+    page.follow("Status")
     rig.relay.rule = replying()
     use_remedy(page, "Release")
     page.wait_text("#verdict.good", HEALTHY)
@@ -517,7 +595,9 @@ def test_the_headline_shows_an_ageing_queue_but_not_a_few_messages_for_a_dead_do
 def test_the_headline_shows_a_poison_message(page: Page, rig: PageCluster, pictures: Path) -> None:
     rig.send(rig.nodes[1], "dora@example.net", rest=POISON)
     page.wait_text("#verdict.warn", "1 message is held as poison")
+    page.follow("Mail")
     page.wait_text("#held-rows .pill", "poison")
+    page.follow("Status")
     in_three_looks(page, pictures / "poison", whole=False)
     use_remedy(page, "Release")
     page.wait_text("#events", "1 message released")
@@ -586,10 +666,11 @@ def test_the_headline_shows_lost_nodes(page: Page, rig: PageCluster, pictures: P
         assert "cannot reach" not in page.run("document.body.innerText")
         page.click("#raft-log summary")
         assert "cannot reach" in page.run("document.body.innerText")
-        page.enter("#search-text", "example.org")
+        search(page, "example.org")
         page.wait_text("#search-notes", "No answer from node-3")
         first.kill()
         page.wait_text("#verdict.bad", "Not known: node-1 has not answered since")
+        page.click("#banner")
         page.photograph(pictures / "own-node-lost.png", whole=False)
         page.click("#leads a", "node-2")
         page.wait(f"location.href === {json.dumps(url_of(second))} && document.getElementById('login')?.open")
@@ -621,8 +702,10 @@ def test_a_domain_is_added_and_its_revision_is_shown_and_undone(
     before = adopted.ask(adopted.nodes[1], "/v1/config", {"text": text, "author": MARKUP, "summary": MARKUP})[
         "revision"
     ]
-    page.wait_text("#events", f"Revision {before}: {MARKUP}by {MARKUP}")
-    page.click("#domains summary")
+    page.follow("Settings")
+    page.wait_text("#revision-rows li:first-child", f"Revision {before} active{MARKUP}")
+    assert page.value("#document-text") == text
+    page.follow("Domains")
     page.click("#add-domain")
     page.enter("#change [name=name]", "no domain")
     page.wait_text("#change-error", "no domain")
@@ -631,11 +714,14 @@ def test_a_domain_is_added_and_its_revision_is_shown_and_undone(
     in_three_looks(page, pictures / "domain-added", whole=False)
     page.click("#change-cancel")
     page.wait_text("#domain-list", "shop.example.org delivered to lmtp://")
-    page.click("#domains summary")
+    page.follow("Status")
     page.wait_text("#node-rows [data-label=Revision]", "\n".join([str(before + 1)] * 3))
-    page.click("#settings summary")
-    page.wait_text("#revision-diff ins", "shop.example.org")
+    page.follow("Settings")
+    page.click("#revision-rows button", f"Revision {before + 1}")
+    page.wait_text("#change .diff ins", "shop.example.org")
     assert page.text("#revision-text").startswith(f"# {MARKUP} \\u{{202e}}")
+    assert page.shown("#change button") == ["Close"]
+    page.click("#change-cancel")
     assert "by status page" in page.text("#revision-rows li:first-child")
     command(adopted, "dkim", "rotate", "shop.example.org", at=2)
     page.wait_text("#notices", "1 new DKIM key waits for DNS")
@@ -643,14 +729,263 @@ def test_a_domain_is_added_and_its_revision_is_shown_and_undone(
     command(adopted, "dkim", "withdraw", "shop.example.org", at=2)
     page.wait_text("#notices", "may go")
     page.click("#revision-rows button", f"Revision {before}")
-    page.click("#revision-back")
+    page.click("#change-do", "Go back to this revision")
+    page.wait_text("#change-title", f"Go back to revision {before}?")
+    assert "shop.example.org" in page.text("#change .diff del")
     page.click("#change-do")
     page.wait_text("#change-fields", f"Revision {before + 2} has this text")
     assert adopted.ask(adopted.nodes[2], "/v1/config")["text"] == text
     load(page, adopted, READ_TOKEN)
-    page.wait_text("#settings-status", "Only operators")
-    assert "hacked" not in page.text("#settings, #events [data-kind=revision]")
-    assert page.count("#add-domain[hidden]") == 1
+    page.follow("Settings")
+    page.wait_text("#domain-list", "example.org")
+    assert "hacked" not in page.text("[data-view=settings], [data-kind=change], [data-kind=config]")
+    assert page.shown("main button, main nav a") == ["Check again"]
+
+
+def test_of_two_who_edit_the_document_the_second_is_told_and_keeps_the_text(
+    page: Page, adopted: PageCluster, pictures: Path
+) -> None:
+    document = adopted.ask(adopted.nodes[0], "/v1/config")
+    first, second = "# of the first\n", "# of the second, with a\u200b space that has no width\n"
+    with page.another_window() as other:
+        other.look(*DESKTOP)
+        other.open(f"{url_of(adopted.nodes[1])}#settings")
+        log_in(other, OPERATOR_TOKEN, "operate")
+        page.follow("Settings")
+        for tab, line in ((page, first), (other, second)):
+            tab.wait_text("#document-note", f"Revision {document['revision']}.")
+            tab.write("#document-text", line)
+            tab.click("#document-review")
+            tab.wait_text("#change[open] .diff ins", line[:14])
+        assert adopted.ask(adopted.nodes[2], "/v1/config")["revision"] == document["revision"]
+        in_three_looks(page, pictures / "diff", whole=False)
+        confirm(page)
+        other.click("#change-do")
+        other.wait_text("#change-error", "Somebody else has saved the document first")
+        other.click("#change-cancel")
+        other.wait_text("#document-conflict .diff ins", first.strip())
+        in_three_looks(other, pictures / "conflict")
+        other.follow("Status", "Settings")
+        other.click("#document-review")
+        other.wait_text("#document-error", "Somebody else")
+        assert other.value("#document-text") == second + document["text"]
+        assert adopted.ask(adopted.nodes[2], "/v1/config")["text"] == first + document["text"]
+
+        other.click("#document-conflict button")
+        other.click("#document-review")
+        other.wait_text("#change[open] .diff del", first.strip())
+        other.click("#change-cancel")
+        other.write("#document-text", first)
+        other.click("#document-review")
+        confirm(other)
+        both = first + second + document["text"]
+        assert adopted.ask(adopted.nodes[2], "/v1/config")["text"] == both
+        until_blocking(lambda: page.value("#document-text") == both, "an editor without changes follows")
+        assert [text for text in other.complaints if not re.search("status of 40[19]", text)] == []
+
+
+def test_a_refused_document_stays_in_the_editor(page: Page, adopted: PageCluster) -> None:
+    text = adopted.ask(adopted.nodes[0], "/v1/config")["text"]
+    page.follow("Settings")
+    page.wait_text("#document-note", "Revision")
+    for line, reason in (("unknown = 1\n", "document:1"), ('auth.users = "dovecot:/run/auth"\n', "does not allow")):
+        page.write("#document-text", line)
+        page.click("#document-review")
+        page.wait_text("#document-error", reason)
+        assert page.value("#document-text") == line + text
+        page.click("#document-discard")
+        confirm(page)
+        assert page.value("#document-text") == text
+
+
+@pytest.fixture
+def team(adopted: PageCluster) -> Iterator[PageCluster]:
+    """A cluster that records subjects, and quarantines the mail for quarantine@example.org."""
+    node = adopted.nodes[0]
+    before = adopted.ask(node, "/v1/config")
+    rule = '\n[[rules]]\nrecipient = "quarantine@example.org"\nquarantine = "it looks like spam"\n'
+    text = before["text"].replace("[smtp]\n", "[smtp]\nrecord_subjects = true\n") + rule
+    adopted.ask(node, "/v1/config", {"text": text})
+    yield adopted
+    adopted.ask(node, "/v1/config", {"text": before["text"]})
+
+
+def add_token(rig: PageCluster, capsys: pytest.CaptureFixture[str], name: str, role: str, *more: str) -> str:
+    """Make a named token, and return what the command prints."""
+    capsys.readouterr()
+    command(rig, "token", "add", name, "--role", role, *more)
+    return "".join(capsys.readouterr())
+
+
+def from_stranger(rig: PageCluster, to: str, author: str, subject: str) -> str:
+    """Send a message through a mailing service, and return its queue id."""
+    rest = f"From: Shop <{author}>\r\nSubject: {subject}\r\n\r\nhello\r\n".encode()
+    name = rig.send(rig.nodes[2], to, sender="b-0f3@bounces.example", rest=rest, client_address="127.0.0.2")
+    until_blocking(lambda: found(rig, name)["state"])
+    return str(found(rig, name)["id"])
+
+
+def test_a_helpdesk_finds_releases_and_blocks_and_the_record_names_it(
+    page: Page, team: PageCluster, pictures: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    first, second, third = team.nodes
+    (link,) = re.findall(r"http://\S+/#token=\S+", add_token(team, capsys, "hanna", "helpdesk"))
+    invoice = from_stranger(team, "bert@example.org", "billing@shop.example", "Your invoice")
+    held = [from_stranger(team, "quarantine@example.org", f"news{at}@shop.example", f"News {at}") for at in range(5)]
+    on_hold = found(team, deferred(team))["id"]
+    team.ask(second, "/v1/queue/hold", {"ids": [on_hold]})
+    with page.another_window() as desk:
+        desk.look(*DESKTOP)
+        desk.open(link)
+        desk.wait_text("#token-name", "hanna")
+        assert desk.run("location.href") == f"{url_of(first)}#mail"
+        assert desk.shown("nav a") == ["Status", "Mail", "Settings", "Messages", "Blocks and bans"]
+        search(desk, "billing@shop.example")
+        desk.wait_text(f"#result-rows [data-id='{invoice}']", "billing@shop.examplevia b-0f3@bounces.example")
+        with page.another_window() as again:
+            again.open(desk.run("location.href"))
+            log_in(again, link, "helpdesk")
+            again.wait_text(f"#result-rows [data-id='{invoice}']", "Your invoice")
+
+        desk.click("#found a", "Clear")
+        desk.wait_text("#held-rows", "News 4")
+        assert desk.count(f"[data-id='{on_hold}']") == 1
+        assert desk.count(f"[data-id='{on_hold}'] input") == 0, "only an operator may release it"
+        chosen = [held[1], held[2], held[4]]
+        for message in chosen[:2]:
+            desk.click(f"#held-rows [data-id='{message}'] input")
+        team.ask(second, "/v1/queue/delete", {"ids": [held[0]]})  # each row moves up
+        desk.wait(f"!document.querySelector(`[data-id='{held[0]}']`)")
+        desk.click(f"#held-rows [data-id='{chosen[2]}'] input")
+        late = from_stranger(team, "quarantine@example.org", "late@shop.example", "Late")
+        desk.wait_text("#held-rows", "Late")
+        in_three_looks(desk, pictures / "quarantine")
+        desk.click("#held [data-release]", "Release 3 messages")
+        in_three_looks(desk, pictures / "release", whole=False)
+        confirm(desk)
+        left = [held[3], on_hold, late]
+        until_blocking(lambda: [each["id"] for each in team.ask(third, "/v1/queue")["messages"]] == left)
+        arrived = b"".join(mail.content for mail in team.store.received).decode(errors="replace")
+        assert sorted(re.findall(r"News (\d)", arrived)) == ["1", "2", "4"]
+
+        desk.click(f"#held-rows [data-id='{late}'] button")
+        desk.wait_text("#message-actions", "Release")
+        assert desk.shown("#message button") == ["✕", "Block…", "Release"]
+        for choice, listed in ((0, "late@shop.example is in the list block:from."), (2, "b-0f3@bounces.example is")):
+            desk.click("#message-actions button", "Block")
+            assert desk.count("#change [name=choice] option") == 4, "not the client's address"
+            desk.run(f"document.querySelector('#change [name=choice]').selectedIndex = {choice}")
+            desk.click("#change-do")
+            desk.wait_text("#change-fields", listed)
+            desk.click("#change-cancel")
+        desk.click("#message-close")
+        with pytest.raises(smtplib.SMTPRecipientsRefused):
+            from_stranger(team, "bert@example.org", "billing@shop.example", "By the same service")
+        desk.follow("Blocks and bans")
+        desk.wait_text("#block-rows", "late@shop.example")
+        in_three_looks(desk, pictures / "blocks")
+        desk.click("[aria-label='Lift: b-0f3@bounces.example in block']")
+        confirm(desk)
+        with pytest.raises(smtplib.SMTPDataError):
+            from_stranger(team, "bert@example.org", "late@shop.example", "By the same author")
+        assert desk.complaints == [], "the page asks for nothing that the role is refused"
+
+    for restarted in ((), team.nodes):
+        for node in restarted:
+            node.kill()
+        team.restart(*restarted)
+        with page.another_window() as operator:
+            operator.open(f"{url_of(third)}#settings/changes")
+            log_in(operator, OPERATOR_TOKEN, "operate")
+            operator.wait_text("#change-rows", "token hanna")
+            lifted, envelope, author, released = (row for row in operator.shown("#change-rows tr") if "hanna at" in row)
+            assert "Deleted from the list block: b-0f3@bounces.example" in lifted
+            assert "Added to the list block: b-0f3@bounces.example" in envelope
+            assert "Added to the list block:from: late@shop.example" in author
+            assert f"3 messages released: {', '.join(chosen)}" in released
+
+
+def test_a_revoked_token_ends_its_page_and_outcomes_cannot_log_in(
+    page: Page, adopted: PageCluster, pictures: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    reader = add_token(adopted, capsys, "rita", "read").split()[0]
+    program = add_token(adopted, capsys, "shop", "outcomes", "--login", "shop@example.org").split()[0]
+    with page.another_window() as other:
+        other.open(f"{url_of(adopted.nodes[1])}#token={program}")
+        other.wait_text("#login[open] #login-error", "cannot use this page")
+        other.open(f"{url_of(adopted.nodes[1])}#token={reader}")
+        other.wait_text("#token-name", "rita")
+        other.wait_text("#verdict", HEALTHY)
+        assert reader not in other.run("location.href") + "".join(url.partition("#")[0] for url in other.requested)
+        page.follow("Settings", "Tokens")
+        page.wait_text("#token-rows", "outcomes of shop@example.org")
+        assert "smtpraft token add" in page.text("#add-token")
+        in_three_looks(page, pictures / "tokens")
+        page.click("[aria-label='Revoke: rita']")
+        confirm(page)
+        other.wait_text("#login[open] #login-error", "revoked")
+        assert other.shown("main *, nav a") == []
+    page.wait("!document.getElementById('token-rows').textContent.includes('rita')")
+
+
+def test_the_record_is_paged_and_names_who_clicked_for_a_header(
+    page: Page, adopted: PageCluster, pictures: Path
+) -> None:
+    node, name = adopted.nodes[1], deferred(adopted)
+    read = f"Header of the message {found(adopted, name)['id']} read"
+    open_story(page, name)
+    page.wait_text("#message", "Show its header")
+    assert not [each for each in adopted.ask(node, "/v1/changes")["events"] if each["text"] == read]
+    page.click("#message button", "Show its header")
+    page.wait_text("#message-header", name)
+    page.click("#message-close")
+    for number in range(50):
+        adopted.ask(node, "/v1/lists/add", {"name": "allow", "entries": [f"@d{number}.example"]})
+    page.follow("Settings", "Changes")
+    page.wait_text("#change-rows", "@d0.example")
+    assert read not in page.text("#change-rows")
+    page.click("#changes-more")
+    page.wait_text("#change-rows tr:nth-child(51)", read)
+    in_three_looks(page, pictures / "changes", whole=False)
+    page.write("#changes-find", read)
+    until_blocking(lambda: page.shown("#change-rows .what") == [read])
+
+
+def test_a_hostile_author_subject_and_key_stay_bounded_text(page: Page, team: PageCluster, pictures: Path) -> None:
+    team.store.rule = replying(dot=BUSY)
+    start = MARKUP.encode() + b"\x1b[2J\x7f\xff\xc3(" + "\u202e".encode()
+    megabyte = (b"\r\n " + b"W" * 900) * 1200
+    for author, text in (
+        (f"Eve <&lt'@{'w' * 60}.{'w' * 60}.example>".encode(), start + b"=?x?b?!?=" + b"W" * 300),
+        (start + b"@evil.example", b"=?utf-8?q?=3Cb=3E=00=1B=FF=E2=80=AE?= a" + "\u0301".encode() * 90),
+        (b"eve@evil.example" + megabyte, start),
+        (b"eve@evil.example", start + megabyte),
+    ):
+        rest = b"From: %b\r\nSubject: %b\r\nIdempotency-Key: %b\r\n\r\nhello\r\n" % (author, text, text)
+        wait_step(team, team.send(team.nodes[1], "bert@example.org", sender="x@hostile.example", rest=rest), "deferred")
+
+    def check(selector: str, picture: str) -> None:
+        texts = page.shown(selector)
+        assert all(len(text) < 2000 for text in texts)
+        assert not re.search("[\x00-\x08\x0b-\x1f\x7f\u202e]", page.run("document.documentElement.outerHTML"))
+        assert page.count("body img, body script, bdi b, [onerror]") == 0
+        in_three_looks(page, pictures / picture, whole=False)
+
+    page.follow("Mail")
+    page.wait("document.querySelectorAll('#waiting-rows [data-id]').length === 4")
+    row = page.shown("#waiting-rows tr")[0]
+    assert "&lt'@www" in row
+    assert f"key {MARKUP}\\u{{1b}}[2J" in row
+    assert page.text("#waiting-rows .subject").startswith(MARKUP)
+    check("#waiting-rows tr", "hostile-queue")
+    search(page, "hostile.example")
+    page.wait_text("#search-status", "4 results")
+    check("#result-rows tr", "hostile-results")
+    for place in range(1, 5):
+        page.click(f"#result-rows tr:nth-child({place}) button")
+        page.wait_text("#message[open]", "Show its header")
+        check("#message .kv", f"hostile-story-{place}")
+        page.click("#message-close")
 
 
 def test_the_headline_shows_a_setting_without_effect(page: Page, adopted: PageCluster) -> None:
@@ -677,8 +1012,7 @@ def test_only_an_operator_sees_why_a_node_cannot_use_the_document(
     load(page, adopted, READ_TOKEN)
     page.wait_text("#verdict.bad", "node-3 cannot use the settings")
     assert "private_name" not in page.run("JSON.stringify(last) + document.documentElement.outerHTML")
-    page.click("#operate")
-    page.enter("#token", OPERATOR_TOKEN)
+    change_token(page, OPERATOR_TOKEN, "operate")
     page.wait_text("#troubles", "private_name")
     page.photograph(pictures / "unusable.png")
     capsys.readouterr()

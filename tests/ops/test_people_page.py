@@ -51,9 +51,9 @@ def _operate(tmp_path: Path, address: str) -> None:
         assert not any("/v1/users" in url for url in page.requested), "nobody is named before somebody asks"
         _open_by_keyboard(page)
         assert EVIL in page.run("document.getElementById('user-rows').textContent")
-        assert page.run("document.querySelectorAll('#people img').length") == 0
+        assert page.run("document.querySelectorAll('main img').length") == 0
 
-        _click(page, "Add somebody")
+        _click(page, "Add a user")
         _fill(page, name="ann@example.org", password="correct horse", again="correct hoarse")
         assert _refused(page) == "The two passwords are not the same."
         _fill(page, again="correct horse")
@@ -101,8 +101,10 @@ def _operate(tmp_path: Path, address: str) -> None:
         assert page.run("document.documentElement.scrollWidth <= 390"), "a phone need not scroll sideways"
         page.photograph(where / "people-phone.png")
 
+        page.follow("Mail", "Blocks and bans")
         _click(page, "Lift: 192.0.2.1")
         _confirm(page)
+        page.follow("People")
         _click(page, "Delete: bert@example.org")
         page.photograph(where / "people-delete-phone.png")
         _submit(page)
@@ -170,16 +172,40 @@ def _look(tmp_path: Path, address: str) -> None:
         page.open(address)
         log_in("read")
         page.wait("document.getElementById('live').classList.contains('on')")
-        page.run("document.querySelector('#people summary').click()")
-        page.wait("document.getElementById('people-problem').textContent.startsWith('Only operators')")
+        page.open(f"{address}#people")
+        page.wait_text("#denied-note", "needs the role operate")
         assert "ann@" not in page.run("document.body.textContent")
-        page.run("document.querySelector('#people-problem button').click()")
+        page.click("#other-token")
         log_in("operator")
-        page.wait("document.getElementById('user-rows').textContent.includes('ann@example.org')")
-        assert page.run("document.getElementById('people-problem').textContent") == ""
-        streams = sum("/v1/events" in url for url in page.requested)
-        page.wait("document.getElementById('live').classList.contains('on')")
-        assert streams == 2, "one was refused, and the other goes on"
+        page.wait("document.getElementById('user-rows')?.textContent.includes('ann@example.org')")
+
+
+async def test_a_changed_alias_keeps_its_members_and_the_change_of_somebody_else(tmp_path: Path) -> None:
+    async with daemon(tmp_path / "node") as (node, _):
+        aliases, loop = node.mail.accounts.book.aliases, asyncio.get_running_loop()
+        quoted = '"carl, jr"@example.com'
+        await aliases.put("sales@example.org", ["ANN@example.com", quoted])
+
+        def edit(address: str) -> None:
+            with browser(tmp_path) as page:
+                page.open(f"{address}#people")
+                _click(page, "Change: sales@example.org")
+                _fill(page, targets=f"ann@example.com\n{quoted}")
+                _confirm(page)
+                assert aliases.list()[0].targets == ["ann@example.com", quoted]
+                page.wait_text("#alias-rows", "ann@example.com")
+                _click(page, "Change: sales@example.org")
+                theirs = ["ann@example.com", quoted, "dora@example.com"]
+                asyncio.run_coroutine_threadsafe(aliases.put("sales@example.org", theirs), loop).result()
+                _fill(page, targets="ann@example.com")
+                assert f"It now leads to {', '.join(theirs)}." in _refused(page)
+                assert page.value("#change textarea") == "ann@example.com"
+                assert aliases.list()[0].targets == theirs
+                _fill(page, targets="ann@example.com, dora@example.com")
+                _confirm(page)
+
+        await asyncio.to_thread(edit, "http://{}:{}/".format(*node.admin.address))
+        assert aliases.list()[0].targets == ["ann@example.com", "dora@example.com"]
 
 
 async def test_an_operator_blocks_a_sender_from_the_search_and_asks_what_would_happen(tmp_path: Path) -> None:
@@ -198,17 +224,19 @@ def _block(tmp_path: Path, address: str) -> None:
         page.look(1360, 900)
         page.open(address)
         page.wait("document.getElementById('live').classList.contains('on')")
+        page.follow("Mail")
         page.enter("#search-text", "spam.example")
-        for verb, entry in (("Block", "@spam.example"), ("Allow", "127.0.0.1")):
-            page.click("#result-rows button", verb)
-            _fill(page, entry=entry, expire="86400", comment=EVIL)
+        page.click("#result-rows button")
+        for verb, whom in (("Block", "anybody @spam.example"), ("Allow", "The client 127.0.0.1")):
+            page.click("#message-actions button", verb)
+            choice = next(at for at, text in enumerate(page.text("#change option").split("\n")) if whom in text)
+            _fill(page, choice=str(choice), expire="86400", comment=EVIL)
             page.photograph(where / f"lists-{verb.lower()}.png", whole=False)
             _submit(page)
             page.wait_text("#change-fields", f"is in the list {verb.lower()}")
             _close(page)
-        page.click("#lists summary")
-        page.wait_text("#list-rows", EVIL)
-        page.click("#explain summary")
+        page.click("#message-close")
+        page.follow("Explain")
         for name, value in (("client", "192.0.2.1"), ("sender", "x@spam.example"), ("recipients", "ann@example.org")):
             page.enter(f"#explain-form [name={name}]", value)
         page.wait_text("#explain-status .pill", "refused")
@@ -217,20 +245,27 @@ def _block(tmp_path: Path, address: str) -> None:
         page.look(390, 800, phone=True)
         page.photograph(where / "lists-phone.png")
         assert page.run("document.documentElement.scrollWidth") <= 390
-        page.click("#list-rows button", "Delete")
+        page.follow("Blocks and bans")
+        page.wait_text("#block-rows", EVIL)
+        page.wait_text("#list-rows", "127.0.0.1")
+        page.click("#block-rows button", "Lift")
         _confirm(page)
-        page.wait_text("#list-rows", "The list is empty.")
+        page.wait_text("#block-rows", "Nobody is blocked")
+        _click(page, "Block a sender")
+        _fill(page, entry=" billing@spam.example ")
+        _confirm(page)
+        page.wait_text("#block-rows", "billing@spam.examplethe From: that readers see")
 
 
 def _open_by_keyboard(page: Page) -> None:
-    page.run("document.querySelector('#people summary').focus()")
+    page.run("document.querySelector('nav [href$=people]').focus()")
     page.press("Enter", code=13, text="\r")
     page.wait("document.querySelectorAll('#user-rows button').length > 0")
 
 
 def _click(page: Page, name: str) -> None:
     """Press the button of this name, as a screen reader says it."""
-    buttons = "[...document.querySelectorAll('#people button')]"
+    buttons = "[...document.querySelectorAll('main button')]"
     found = f"{buttons}.find(button => (button.ariaLabel || button.textContent) === {json.dumps(name)})"
     page.wait(f"Boolean({found})")
     page.run(f"{found}.click()")

@@ -41,6 +41,8 @@ function drawTiles({ queue }) {
 function drawCharts() {
   const chart = charts[chosenPeriod()];
   if (!chart) return;
+  $("charts").hidden = !chart.unanswered.length && chart.names.every((name) => !sum(chart[name]));
+  $("no-traffic").hidden = !$("charts").hidden;
   const missing = chart.unanswered.length ? ` Last known counts of ${chart.unanswered.join(", ")}.` : "";
   setText($("chart-note"), `One bar for each ${STEP_NAMES[chart.step_s]}; each row has its own scale.${missing}`);
   redraw("chart-mail", [...chart.names.map((name) => barRow(chart, name)), el("div", { class: "strip" }, el("span"), timeAxis(chart))]);

@@ -1,4 +1,4 @@
-// Domains with their DNS records, and the nodes' certificates. The node checks DNS only when this section asks for it.
+// Domains with their DNS records, and the nodes' certificates. The node checks DNS only when this panel asks for it.
 
 const DNS_POLL_MS = 700;
 const RECORD_TONES = { right: "good", missing: "bad", different: "bad", unknown: "warn" };
@@ -9,7 +9,7 @@ async function loadDomains(check) {
   if (mine !== domainsTurn) return;
   if (!answer.ok) { setText($("dns-status"), errorOf(answer)); return; }
   drawDomains(answer);
-  if (answer.checking && $("domains").open) setTimeout(() => loadDomains(false), DNS_POLL_MS);
+  if (answer.checking && shownPanel === "settings/domains") setTimeout(() => loadDomains(false), DNS_POLL_MS);
 }
 function drawDomains({ domains, has_more: hasMore, dns, checking }) {
   const { records = [], record_count: count = 0, problems = [], hints = [] } = dns || {};
@@ -21,7 +21,7 @@ function drawDomains({ domains, has_more: hasMore, dns, checking }) {
     const where = destinations.has(name) ? `delivered to ${destinations.get(name)}` : name ? "only sends" : "";
     return el("section", { class: "domain", "data-domain": name }, el("h3", {}, name || "The nodes", " ", el("small", {}, where)), el("ul", {}, ...own.map(recordRow)));
   });
-  redraw("domain-list", groups.length ? groups : [el("p", { class: "none" }, "There is no local domain.")]);
+  redraw("domain-list", groups.length ? groups : [empty("There is no local domain", "The cluster only relays mail.")]);
   const notes = [...problems.map((text) => ["wrong", text]), ...hints.map((text) => ["soft", text]), ...(hasMore ? [["soft", "There are more domains: see `smtpraft dns`."]] : [])];
   redraw("dns-notes", notes.map(([tone, text]) => el("li", { class: tone }, ...withCode(text))));
 }
@@ -47,12 +47,11 @@ function checkDomains() {
   loadCertificates();
 }
 function addDomain() {
-  const plain = { autocomplete: "off", autocapitalize: "off", spellcheck: "false" };
   askToChange({
     title: "Add a domain", note: "All nodes then accept mail for it, and sign its mail with a new DKIM key.", button: "Add the domain",
     fields: [
-      { name: "name", label: "Domain", placeholder: "example.org", required: "", ...plain },
-      { name: "store", label: "Its mail store, if not that of the other domains", placeholder: "lmtp://10.0.0.9:24", ...plain },
+      { name: "name", label: "Domain", placeholder: "example.org", required: "", ...PLAIN },
+      { name: "store", label: "Its mail store, if not that of the other domains", placeholder: "lmtp://10.0.0.9:24", ...PLAIN },
     ],
     run: ({ name, store }) => talk("/v1/domains/add", { name: name.trim(), ...(store.trim() ? { mailboxes: store.trim().split(/\s+/) } : {}), author: AUTHOR }),
     done: (answer) => [
@@ -63,5 +62,5 @@ function addDomain() {
   });
 }
 $("add-domain").addEventListener("click", addDomain);
-$("domains").addEventListener("toggle", () => { if ($("domains").open) checkDomains(); });
 $("dns-check").addEventListener("click", checkDomains);
+panels["settings/domains"] = { show: checkDomains, follow: (view) => { $("add-domain").hidden = !view.revision; } };

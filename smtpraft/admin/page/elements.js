@@ -2,6 +2,9 @@
 // subjects and replies are untrusted. The node joins this file and the other parts into /page.js; see site.py.
 "use strict";
 
+const TYPING_MS = 250;
+const PLAIN = { autocomplete: "off", autocapitalize: "off", spellcheck: "false" };  // of a field for addresses
+
 const $ = (id) => document.getElementById(id);
 
 // Controls that could hide or reorder text are shown as their code. The two joiners belong to some scripts.
@@ -31,7 +34,11 @@ function button(attributes, text, run) {
 const isolated = (text) => el("bdi", { dir: "ltr" }, text);
 const pill = (tone, text) => el("span", { class: `pill ${tone}` }, text);
 const cell = (label, attributes, ...content) => el("td", { "data-label": label, ...attributes }, ...content);
-const emptyRow = (columns, text) => el("tr", {}, el("td", { class: "none", colspan: columns }, text));
+const noteRow = (columns, text) => el("tr", {}, el("td", { class: "none", colspan: columns }, text));
+const empty = (title, hint) => el("p", { class: "empty" }, el("b", {}, title), hint ? el("span", {}, ...withCode(hint)) : null);
+const emptyRow = (columns, title, hint) => el("tr", {}, el("td", { class: "none", colspan: columns }, empty(title, hint)));
+// A button in a row. Its label names the row, so `update` replaces it when the row is about something else.
+const rowButton = (text, about, run) => button({ class: "quiet", "aria-label": `${text}: ${about}` }, text, run);
 const pairs = (facts) => el("dl", { class: "kv" }, ...facts.filter((fact) => fact[1]).flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, value)]));
 // Shows what stands between backticks as code.
 const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? el("code", {}, part) : part));
@@ -42,7 +49,7 @@ function setText(node, text) {
 }
 // Like `fill`, but leaves unchanged elements in place, so that a selection, a click and the keyboard focus survive.
 function redraw(id, nodes) {
-  const controls = () => [...$(id).querySelectorAll("a, button")];
+  const controls = () => [...$(id).querySelectorAll("a, button, input")];
   const focused = document.activeElement, place = controls().indexOf(focused);
   update($(id), nodes);
   if (place < 0 || focused.isConnected) return;
@@ -58,6 +65,12 @@ function update(parent, nodes) {
     else old.replaceWith(node);
   });
   while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
+}
+
+// Calls `load` when the typing in a field pauses.
+function whenTyped(id, load) {
+  let timer = 0;
+  $(id).addEventListener("input", () => { clearTimeout(timer); timer = setTimeout(load, TYPING_MS); });
 }
 
 // ---- number formatting ----

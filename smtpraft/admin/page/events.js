@@ -1,9 +1,10 @@
 // The events of mail and of changes, from all nodes; and this node's events of Raft, from its stream.
 
 const EVENTS_SHOWN = 60;
+const CHANGES_AMONG_EVENTS = 20;
 const EVENTS_EVERY_MS = 5000;
 const EVENT_TONES = {
-  "outage": "bad", "outage-over": "good", "deferred": "warn", "returned": "bad", "revision": "lead",
+  "outage": "bad", "outage-over": "good", "deferred": "warn", "returned": "bad",
   "leader": "lead", "leader-lost": "bad", "peer-lost": "bad", "taken-over": "bad", "peer-up": "good", "delivers": "good",
 };
 const AFFECT_MAIL = ["taken-over", "members", "disk", "config"];  // events of Raft that are listed with those of mail too
@@ -17,16 +18,16 @@ function eventRow({ kind, time, text, quorum }, note) {
     el("div", {}, el("span", { class: tone }, isolated(text)), note ? el("p", { class: "soft" }, isolated(note)) : null));
 }
 function drawEvents() {
-  const streamed = streamedEvents.filter((event) => event.kind !== "config" || !mayOperate);  // an operator has the history
-  const rows = [...fetchedEvents, ...streamed, ...revisionEvents()].sort((one, other) => other.time - one.time).slice(0, EVENTS_SHOWN).map((event) => {
+  const streamed = streamedEvents.filter((event) => event.kind !== "config" || !may("operate"));  // an operator has the record
+  const rows = [...fetchedEvents, ...streamed].sort((one, other) => other.time - one.time).slice(0, EVENTS_SHOWN).map((event) => {
     const more = event.kind === "change" && event.count > 1 && `and ${whole(event.count - 1)} more like it`;
-    return eventRow(event, [more, event.author && `by ${event.author}`, event.node && `on ${event.node}`].filter(Boolean).join(", "));
+    return eventRow(event, [more, event.result === "unknown" && "result unknown", event.author && `by ${event.author}`, event.node && `on ${event.node}`].filter(Boolean).join(", "));
   });
   redraw("events", rows);
   $("no-events").hidden = rows.length > 0;
 }
 async function loadEvents() {
-  const mine = ++eventsTurn, answers = await Promise.all([talk("/v1/activity"), ...(mayOperate ? [talk("/v1/changes")] : [])]);
+  const mine = ++eventsTurn, answers = await Promise.all([talk("/v1/activity"), ...(may("operate") ? [talk(`/v1/changes?limit=${CHANGES_AMONG_EVENTS}`)] : [])]);
   if (mine !== eventsTurn || !answers[0].ok) return;
   fetchedEvents = answers.flatMap((answer) => answer.events || []);
   drawEvents();

@@ -1,25 +1,101 @@
-// The search, the lists of waiting and held messages and of senders, and the dialog with a message's story and its actions.
+// The view Mail: the search, the lists of held and waiting messages, the release of several at once, and who sends most.
 
 const QUEUE_EVERY_MS = 3000;
 const SENDERS_EVERY_MS = 30000;
+const MAIL_COLUMNS = 6;
 const STATE_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", waiting: "warn", held: "lead", returned: "bad", refused: "bad", poison: "bad", kept: "bad", notifying: "warn", quarantined: "bad" };
-const STEP_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad" };
 let search = null;  // the search that is shown: its query, results and last answer
-let story = null;  // the dialog's content: the queue id, the result, the header fields
 
-const statePill = (state) => pill(STATE_TONES[state] || "", state);
 // After a 4yz reply the sender keeps its message, and tries again.
 const stepName = (step) => (step.what === "refused" && step.reply?.startsWith("4") ? FOR_NOW : step.what);
-const resultPill = (result) => statePill(result.id ? result.state : stepName(result.steps[0]));
 const senderOf = (mail) => isolated(mail.sender || "<>");
-const withMore = (first, count) => [isolated(first ?? "–"), count > 1 ? ` +${count - 1}` : ""];
+const authorOf = (mail) => isolated(mail.header_from || mail.sender || "<>");
 const isQueued = (result) => ["waiting", "held"].includes(result.state);
+const waitingIn = ({ queue }) => queue.queued + queue.deferred;
+const mayRelease = (mail) => mail.state === "held" && (may("operate") || (may("helpdesk") && ["quarantined", "kept"].includes(mail.held_as) && !mail.is_user_disabled));
+
+function statePill(mail) {
+  const state = !mail.id ? stepName(mail.steps[0]) : mail.held_as in STATE_TONES ? mail.held_as : mail.state;
+  return pill(STATE_TONES[state] || "", state);
+}
+// A row of any list of mail. Its id is an attribute, so that `update` never reuses the row for another message.
+function mailRow(mail, { time, recipient, reply, open }) {
+  const name = `${moment(time)}: ${mail.id || "a refusal"}, from ${mail.header_from || mail.sender || "<>"}`;
+  const line = (text, attributes = {}) => (text ? el("p", attributes, isolated(text)) : null), soft = { class: "soft" };
+  return el("tr", { "data-id": mail.id },
+    el("td", { class: "tick" }, mayRelease(mail) ? el("input", { type: "checkbox", value: mail.id, "aria-label": `Select ${name}` }) : null),
+    el("td", { class: "when" }, button({ class: "link", "aria-label": name }, day(time) === day(Date.now() / 1000) ? clock(time) : `${day(time).replace(/ \d+$/, "")}, ${clock(time).slice(0, 5)}`, open)),
+    el("td", { class: "state" }, statePill(mail)),
+    el("td", { class: "from" }, el("p", {}, authorOf(mail)), mail.header_from && mail.header_from !== mail.sender ? el("p", soft, "via ", senderOf(mail)) : null),
+    el("td", { class: "to" }, line(recipient ?? "–"), mail.recipient_count > 1 ? el("p", soft, `and ${whole(mail.recipient_count - 1)} more`) : null),
+    el("td", { class: "details" }, line(mail.subject, { class: "subject" }), line(reply, { class: "reply soft" }), mail.key ? el("p", soft, "key ", isolated(mail.key)) : null));
+}
+
+// ---- the selection ----
+// Lets the user select messages in a card, and release them. The selection is a set of ids, since rows come and go.
+function selectable(cardId) {
+  const card = $(cardId), all = card.querySelector("[data-all]"), release = card.querySelector("[data-release]");
+  let offered = new Map(), chosen = new Set();
+  const draw = () => {
+    for (const box of card.querySelectorAll("tbody [type=checkbox]")) box.checked = chosen.has(box.value);
+    all.hidden = release.hidden = !offered.size;
+    all.checked = chosen.size > 0 && chosen.size === offered.size;
+    all.indeterminate = chosen.size > 0 && !all.checked;
+    release.disabled = !chosen.size;
+    setText(release, chosen.size ? `Release ${counted(chosen.size, "message", "messages")}…` : "Release…");
+  };
+  card.addEventListener("change", ({ target }) => {
+    if (target === all) chosen = new Set(all.checked ? offered.keys() : []);
+    else if (target.checked) chosen.add(target.value);
+    else chosen.delete(target.value);
+    draw();
+  });
+  release.addEventListener("click", () => askToRelease([...offered.values()].filter((mail) => chosen.has(mail.id)), () => { chosen.clear(); draw(); }));
+  // Takes the messages that the card shows now. One that is no longer shown is no longer selected.
+  return (shown) => {
+    offered = new Map(shown.filter(mayRelease).map((mail) => [mail.id, mail]));
+    chosen = new Set([...chosen].filter((id) => offered.has(id)));
+    draw();
+  };
+}
+const offerResults = selectable("found"), offerHeld = selectable("held");
+
+function askToRelease(messages, clear) {
+  const ids = messages.map((mail) => mail.id), count = counted(ids.length, "message", "messages");
+  askToChange({
+    title: `Release ${count}?`, note: "Released mail is delivered, and is not checked again.", button: "Release",
+    shown: [el("ul", { class: "chosen", tabindex: 0 }, ...messages.map((mail) => el("li", {}, statePill(mail), el("span", {}, authorOf(mail), el("small", {}, " ", isolated(mail.subject || mail.id))))))],
+    run: () => talk("/v1/queue/release", { ids }),
+    done: ({ changed }) => (changed < ids.length ? [el("p", {}, `${whole(changed)} of ${count} released. The others were no longer held.`)] : null),
+    after: () => { clear(); loadQueue(true); renewResults(ids); },
+  });
+}
 
 // ---- the search ----
+// Shows the search that the URL names, or without one the queue.
+function showMail(query) {
+  const form = $("search-form"), fields = [...form.elements].filter((field) => field.name);
+  for (const field of fields) field.value = query?.get(field.name) ?? "";
+  for (const choice of form.querySelectorAll("select")) choice.selectedIndex = Math.max(0, choice.selectedIndex);
+  if (fields.some((field) => field.name !== "q" && field.value)) $("filters").open = true;
+  $("found").hidden = !query;
+  $("queue-lists").hidden = Boolean(query);
+  search = null;
+  if (query) startSearch(); else loadQueue(true);
+}
+// The conditions in the form. Without any, the search lists all mail.
+function formQuery() {
+  const given = [...new FormData($("search-form"))].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value);
+  return new URLSearchParams(given.length ? given : { q: "" });
+}
+const searchUrl = (query) => `#mail?${String(new URLSearchParams(query)).replaceAll("%40", "@")}`;
+
 function startSearch() {
-  const query = new URLSearchParams([...new FormData($("search-form"))].map(([name, value]) => [name, value.trim()]));
-  if (query.get("since")) query.set("since", Math.floor((last ? last.time : Date.now() / 1000) - query.get("since")));
-  search = { query, results: [], answer: {} };
+  const query = formQuery();
+  if (query.has("within")) query.set("since", Math.floor((last ? last.time : Date.now() / 1000) - query.get("within")));
+  query.delete("within");
+  search = { query, results: [], answer: null };
+  drawResults();
   return continueSearch();
 }
 async function continueSearch() {
@@ -27,154 +103,108 @@ async function continueSearch() {
   if (mine.isBusy) return;
   mine.isBusy = true;
   setText($("search-status"), "Asking all nodes…");
-  const answer = await talk(`/v1/search?${mine.query}&after=${encodeURIComponent(mine.answer.next || "")}`);
+  const answer = await talk(`/v1/search?${mine.query}&after=${encodeURIComponent(mine.answer?.next || "")}`);
+  const results = await Promise.all((answer.results || []).map(withHoldReason));
   mine.isBusy = false;
   if (mine !== search) return;  // a newer search is under way
-  if (answer.ok) Object.assign(mine, { answer, results: [...mine.results, ...answer.results] });
+  if (answer.ok) Object.assign(mine, { answer, results: [...mine.results, ...results] });
   drawResults();
   if (!answer.ok) setText($("search-status"), errorOf(answer));
 }
+// Only the queue knows why a message is held.
+async function withHoldReason(result) {
+  if (result.state !== "held") return result;
+  const { held_as: heldAs, is_user_disabled: isUserDisabled } = await talk(`/v1/queue/${result.id}?linearizable=0`);
+  return { ...result, held_as: heldAs, is_user_disabled: isUserDisabled };
+}
+// Returns the search's answer for one message, with `result` if it was found. `about` limits it to a recipient.
+async function findMessage(id, about) {
+  const answer = await talk(`/v1/search?q=${id}${about ? `&recipient=${encodeURIComponent(about)}` : ""}`);
+  const result = answer.results?.find((one) => one.id === id);
+  return { ...answer, result: result && await withHoldReason(result) };
+}
+function replaceResult(result) {
+  const place = search ? search.results.findIndex((one) => one.id === result.id) : -1;
+  if (place >= 0) { search.results[place] = result; drawResults(); }
+}
+async function renewResults(ids) {
+  for (const { id, about } of (search?.results || []).filter((one) => ids.includes(one.id))) {
+    const { result } = await findMessage(id, about);
+    if (result) replaceResult(result);
+  }
+}
 function drawResults() {
-  const { results, answer } = search, { next, since, unanswered = [], problems = [], gaps = [] } = answer;
+  const { results, answer, query } = search, { next, since, unanswered = [], problems = [], gaps = [] } = answer || {};
   const found = results.length ? `${counted(results.length, "result", "results")}${next ? " so far" : ""}${results.length > 1 ? ", newest first" : ""}.` : next ? "Nothing found so far." : "Nothing found.";
-  setText($("search-status"), `${found}${since && !next ? ` The history begins ${day(since)}, ${clock(since)}.` : ""}`);
-  const isPart = !results.length && !next && ["q", "user"].some((name) => /^\p{L}[^@:\s]*$/u.test(search.query.get(name)));
+  if (answer) setText($("search-status"), `${found}${since && !next ? ` The history begins ${day(since)}, ${clock(since)}.` : ""}`);
   redraw("search-notes", [
-    ...(isPart ? ["A part of an address finds nothing: write all of it, as in ann@example.org, or a domain."] : []),
     ...(unanswered.length ? [`No answer from ${unanswered.join(", ")}: mail that was refused there is missing.`] : []),
     ...problems.map((problem) => `${problem.node}: ${problem.text}${problem.time ? ` (${moment(problem.time)})` : ""}`),
     ...gaps.map((gap) => `There is no history from ${moment(gap.since)} to ${moment(gap.until)}.`),
   ].map((text) => el("li", {}, text)));
-  $("results").hidden = !results.length;
   if (!next && document.activeElement === $("search-more")) $("results").focus({ preventScroll: true });
   $("search-more").hidden = !next;
-  redraw("result-rows", results.map((result, place) => {
-    const reply = result.steps.findLast((step) => step.reply)?.reply ?? (result.id ? "–" : result.steps[0].text);
-    const name = `${moment(result.time)}: ${result.id || "a refusal"}, from ${result.sender || "<>"}`;
-    return el("tr", {},
-      cell("", {}, button({ class: "link", "aria-label": name }, moment(result.time), () => openStory(search.results[place].id, search.results[place]))),
-      cell("State", {}, resultPill(result)), cell("From", { class: "clip" }, senderOf(result)),
-      cell("To", { class: "clip" }, ...withMore(result.recipients[0], result.recipient_count)), cell("Last reply", { class: "long" }, isolated(reply)),
-      el("td", { class: "acts" }, ...listButtons(result)));
+  $("results").hidden = !answer || (!results.length && Boolean(next));
+  const rows = results.map((result, place) => mailRow(result, {
+    time: result.time, recipient: result.recipients[0], reply: result.steps.findLast((step) => step.reply)?.reply ?? result.steps.at(-1)?.text,
+    open: () => openStory(search.results[place].id, search.results[place]),
   }));
+  const isPart = ["q", "user"].some((name) => /^\p{L}[^@:\s]*$/u.test(query.get(name) || "") && !query.get(name).includes("."));
+  const hint = isPart ? "A part of an address finds nothing: write all of it, as in ann@example.org, or a domain." : "Try the recipient’s address, the sender’s domain, or fewer filters.";
+  redraw("result-rows", rows.length || !answer ? rows : [emptyRow(MAIL_COLUMNS, "No mail matches", hint)]);
+  offerResults(results);
 }
 
 // ---- the oldest messages ----
-const oldest = { waiting: { rows: "message-rows", turn: 0 }, held: { rows: "held-rows", turn: 0 } };
+const oldest = {
+  held: { limit: 25, turn: 0, count: (view) => view.queue.held, note: "not delivered until somebody releases it", none: ["No mail is held", "Quarantined and kept mail appears here."] },
+  waiting: { limit: 12, turn: 0, count: waitingIn, note: "the nodes keep trying", none: ["No mail is waiting", "Mail that cannot be delivered at once appears here."] },
+};
 
 // A filter may read the whole queue, so it is used only for mail that the overview has counted.
 async function loadOldest(state) {
-  if (!last) return;
-  const list = oldest[state], turn = ++list.turn, count = state === "held" ? last.queue.held : waitingIn(last);
-  const answer = count ? await talk(`/v1/queue?linearizable=0&limit=${Math.min(12, count)}&recipients=1&state=${state}`) : { ok: true, messages: [] };
-  if (answer.ok && turn === list.turn) { list.answer = answer; drawOldest(state); }
+  const list = oldest[state], turn = ++list.turn, count = list.count(last);
+  list.loaded = { count, time: last.time };
+  const answer = count ? await talk(`/v1/queue?linearizable=0&details=1&limit=${Math.min(list.limit, count)}&recipients=1&state=${state}`) : { ok: true, messages: [] };
+  if (turn !== list.turn) return;
+  const { messages = [] } = answer, isPart = count > messages.length;
+  setText($(`${state}-note`), count ? `${counted(count, "message", "messages")}, oldest first: ${list.note}.` : "");
+  $(`${state}-all`).hidden = !isPart;
+  const rows = messages.map((message) => mailRow(message, { time: message.arrival_time, recipient: message.recipients[0]?.address, reply: message.last_reply, open: () => openStory(message.id) }));
+  const none = !answer.ok ? ["This list is not available", errorOf(answer)] : answer.next ? ["The queue is long", "“Show all” searches it."] : list.none;
+  redraw(`${state}-rows`, rows.length ? rows : [emptyRow(MAIL_COLUMNS, ...none)]);
+  if (state === "held") offerHeld(messages);
 }
-const waitingIn = ({ queue }) => queue.queued + queue.deferred;
-
-function drawOldest(state) {
-  const { answer, rows: id } = oldest[state];
-  const rows = answer.messages.map((message) => el("tr", {},
-    cell("", {}, button({ class: "id" }, message.id, () => openStory(message.id))), cell("State", {}, statePill(message.held_as in STATE_TONES ? message.held_as : message.state)),
-    cell("From", { class: "clip" }, senderOf(message)), cell("To", { class: "clip" }, ...withMore(message.recipients[0].address, message.recipient_count)),
-    cell("Last reply", { class: "long" }, isolated(message.last_reply || "–")), cell("Age", { class: "num" }, span((last ? last.time : Date.now() / 1000) - message.arrival_time))));
-  redraw(id, rows.length ? rows : [emptyRow(6, answer.next ? `The queue is long: search for the state “${state}”.` : `No mail is ${state}.`)]);
-}
-// Held mail changes rarely, and may lie at the end of a long queue: it is read again when its count changes.
-let heldKey = "";
-async function loadQueue() {
-  const key = `${last?.queue.held} ${Math.floor(last?.time / 60)}`, isStale = key !== heldKey;
-  heldKey = key;
-  if (oldest.held.answer) drawOldest("held");
+// Held mail changes rarely, and may lie at the end of a long queue: it is read again when its count changes, or after a while.
+const HELD_EVERY_S = 30;
+async function loadQueue(isChanged = false) {
+  if (!last || search) return;
+  const { loaded } = oldest.held, isStale = isChanged || loaded?.count !== last.queue.held || last.time - loaded.time > HELD_EVERY_S;
   await Promise.all([loadOldest("waiting"), isStale && loadOldest("held")]);
+}
+// No list may say "no mail" under a count that is not 0, or the reverse.
+function followQueue(view) {
+  if (Object.values(oldest).some((list) => !list.loaded || !list.loaded.count !== !list.count(view))) loadQueue();
 }
 
 // ---- who sends most ----
 async function loadSenders() {
-  const answer = mayOperate && await talk("/v1/senders");
-  $("senders").hidden = !(answer && mayOperate);
-  if ($("senders").hidden) { fill("sender-rows", []); return; }
-  setText($("senders-note"), answer.ok ? `Of ${counted(answer.messages, "message", "messages")} since ${moment(answer.since)}` : "");
+  const answer = await talk("/v1/senders");
+  setText($("senders-note"), answer.messages ? `Of ${counted(answer.messages, "message", "messages")} since ${moment(answer.since)}. A stolen account shows here first.` : "");
+  const mailOf = ({ user, client }) => searchUrl({ ...(user ? { user } : { client }), within: 3600 });
   const rows = (answer.senders || []).map((one) => el("tr", {},
-    cell("", { class: "long" }, el("span", {}, button({ class: "link", title: "Find its mail" }, isolated(one.user || one.client), () => findMailOf(one)), " ", el("small", {}, one.user ? `last from ${one.client}` : "no login"))),
-    cell("Last sender", { class: "clip" }, senderOf(one)), cell("Messages", { class: "num" }, whole(one.messages)), cell("Recipients", { class: "num" }, whole(one.recipients))));
-  redraw("sender-rows", rows.length ? rows : [emptyRow(4, answer.ok ? "Nobody has sent mail." : errorOf(answer))]);
-}
-function findMailOf({ user, client }) {
-  const form = $("search-form"), field = form.elements[user ? "user" : "client"];
-  form.reset();
-  field.value = user || client;
-  form.elements.since.value = "3600";
-  field.focus();
-  startSearch();
+    cell("", { class: "long" }, el("span", {}, el("a", { href: mailOf(one), title: "Find its mail" }, isolated(one.user || one.client)), " ", el("small", {}, one.user ? `last from ${one.client}` : "no login"))),
+    cell("Last sender", { class: "long" }, senderOf(one)), cell("Messages", { class: "num" }, whole(one.messages)), cell("Recipients", { class: "num" }, whole(one.recipients))));
+  redraw("sender-rows", listedRows(answer, rows, { columns: 4, none: ["Nobody has sent mail in the last hour"] }));
 }
 
-// ---- one message ----
-function openStory(id, result) {
-  story = { id, result, headers: null };
-  setText($("message-title"), id || "A refusal");
-  setText($("message-status"), "");
-  fill("message-actions", []);
-  fill("message-body", [el("p", { class: "none" }, "Asking all nodes…")]);
-  $("message").showModal();
-  if (result) drawStory();
-  if (id) loadStory();
-}
-async function loadStory() {
-  const mine = story, turn = (mine.turn = (mine.turn || 0) + 1);
-  const about = mine.result?.about, answer = await talk(`/v1/search?q=${mine.id}${about ? `&recipient=${encodeURIComponent(about)}` : ""}`);
-  const result = answer.results?.find((one) => one.id === mine.id);
-  if (result && mayOperate && isQueued(result) && !mine.headers) mine.headers = (await talk(`/v1/queue/${mine.id}/headers`)).headers;
-  if (mine !== story || turn !== mine.turn) return;
-  if (!result) {
-    fill("message-actions", []);
-    fill("message-body", [el("p", { class: "none" }, answer.ok ? "It has left the queue, and no node has its history." : errorOf(answer))]);
-    return;
-  }
-  mine.result = result;
-  drawStory();
-  const place = search ? search.results.findIndex((one) => one.id === mine.id) : -1;
-  if (place >= 0) { search.results[place] = result; drawResults(); }
-}
-function drawStory() {
-  const { result, headers } = story, foreign = (text) => text && isolated(text);
-  const more = result.recipient_count - result.recipients.length;
-  redraw("message-body", [
-    pairs([
-      ["State", resultPill(result)], ["State and story of", foreign(result.about)], ["Refused by", foreign(result.rule)],
-      ["Subject", foreign(headers?.find(([name]) => name.toLowerCase() === "subject")?.[1])], ["From", senderOf(result)],
-      ["To", result.recipients.length && el("ul", {}, ...result.recipients.map((one) => el("li", {}, isolated(one))), more > 0 ? el("li", {}, `and ${whole(more)} more`) : null)],
-      ["Message-ID", foreign(result.message_id)], ["Client", foreign([result.client, result.helo && `(${result.helo})`].filter(Boolean).join(" "))],
-      ["Login", foreign(result.user)], ["TLS", foreign(result.tls)], ["Size", result.size_bytes && bytes(result.size_bytes)],
-    ]),
-    el("h3", {}, "Its story"),
-    el("ol", { class: "steps" }, ...result.steps.map((step) => el("li", {},
-      el("span", { class: "soft" }, step.time ? moment(step.time) : ""), el("b", { class: STEP_TONES[stepName(step)] }, stepName(step)),
-      el("span", {}, step.node ? `${step.node}: ` : "", isolated(step.text))))),
-  ]);
-  redraw("message-actions", mayOperate && isQueued(result) ? actionsOf(result) : []);
-  if ($("message").open && !document.activeElement.closest("dialog")) $("message-close").focus();
-}
-
-// ---- retry, hold, release and delete ----
-function actionsOf({ id, state }) {
-  const action = (text, name, done) => button({ "data-id": id }, text, async () => {
-    const mine = story, answer = await talk(`/v1/queue/${name}`, { ids: [id] });
-    if (mine === story) afterAction(answer, done);
-  });
-  const others = state === "held" ? [action("Release", "release", "Released.")] : [action("Hold", "hold", "Held."), action("Retry now", "flush", "It is tried again now.")];
-  return [...others, button({ class: "wrong", "data-id": id }, "Delete…", () => askToDelete(id))];
-}
-function askToDelete(id) {
-  let answer = null;
-  askToChange({
-    title: `Delete ${id}?`, note: "The recipients that still wait will not get it, and its sender is not notified. This cannot be undone.", button: "Delete",
-    run: async () => (answer = await talk("/v1/queue/delete", { ids: [id] })), after: () => afterAction(answer, "Deleted."),
-  });
-}
-function afterAction(answer, done) {
-  setText($("message-status"), !answer.ok ? errorOf(answer) : answer.changed ? done : "Nothing changed: its state is another by now.");
-  loadStory();
-  loadQueue();
-}
-$("search-form").addEventListener("submit", (event) => { event.preventDefault(); startSearch(); });
+$("search-form").addEventListener("submit", (event) => { event.preventDefault(); go(searchUrl(formQuery())); });
 $("search-more").addEventListener("click", continueSearch);
+document.querySelector("[data-panel=mail]").addEventListener("click", ({ target }) => {
+  const isPlain = !target.closest("button, .tick") && getSelection().isCollapsed;
+  if (isPlain) target.closest("tbody tr")?.querySelector(".when button")?.click();  // all of a row opens its story
+});
+panels.mail = { show: showMail, follow: followQueue };
+panels["mail/senders"] = { show: loadSenders };
+poll("mail", loadQueue, QUEUE_EVERY_MS);
+poll("mail/senders", loadSenders, SENDERS_EVERY_MS);

@@ -52,7 +52,7 @@ function drawQueue(view) {
     ...parts.map(([state, colour, count]) => el("li", {}, el("i", { class: `k${colour}` }), state, " ", el("b", {}, whole(count)))),
     ...(queue.poison ? [el("li", { title: "Processing these messages fails. smtpraft queue list shows why; smtpraft queue release ID tries again." }, el("span", { class: "pill bad" }, `${whole(queue.poison)} held as poison`))] : []),
   ]);
-  redraw("destination-rows", view.destinations.length ? view.destinations.map(destinationRow) : [emptyRow(3, "Nothing waits.")]);
+  redraw("destination-rows", view.destinations.length ? view.destinations.map(destinationRow) : [emptyRow(3, "Nothing waits", "Mail that cannot be delivered at once is counted here, by destination.")]);
 }
 function destinationRow({ name, down, suspended, next_try: nextTry, waiting, connections }) {
   const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null;

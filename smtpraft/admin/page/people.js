@@ -1,73 +1,45 @@
-// Users, aliases and bans. These lists reveal names, so they need the role operate and are fetched only while their
-// section is open. All text is inserted as text, with the helpers of page.js.
+// The view People: users and aliases. They need the role operate. All text is inserted with the helpers of /page.js.
 "use strict";
 
 const PEOPLE_EVERY_MS = 10000;
-const FIND_MS = 250;
-const ROWS_SHOWN = 50;
-let finding = 0;
+const ALIASES_SEARCHED = 1000;
+let peopleTurn = 0;
 
-// ---- the three lists ----
+// ---- the lists ----
 async function showPeople() {
-  const query = `?limit=${ROWS_SHOWN}&match=${encodeURIComponent($("find").value.trim())}`, mine = ++finding;
-  const users = await talk(`/v1/users${query}`);
-  const [aliases, bans] = users.ok ? await Promise.all([talk(`/v1/aliases${query}`), talk(`/v1/bans${query}`)]) : [users, users];
-  if (mine !== finding) return;  // the search text has changed, and a newer request is in flight
-  const failed = [users, aliases, bans].find((answer) => !answer.ok);
-  $("people-lists").hidden = Boolean(failed);
-  $("people-problem").replaceChildren(...(failed ? problemOf(failed) : []));
-  if (failed) return;
-  // Keep the keyboard focus on the same control.
-  const held = document.activeElement.dataset.key;
+  const match = $("find").value.trim(), query = `?limit=${ROWS_SHOWN}&match=${encodeURIComponent(match)}`, turn = ++peopleTurn;
+  const [users, aliases] = await Promise.all([talk(`/v1/users${query}`), talk(`/v1/aliases${query}`)]);
+  if (turn !== peopleTurn) return;  // a newer request is in flight
   $("add-user").hidden = Boolean(users.at_dovecot);
-  fill("user-rows", rows(users, "users", userRow, 6, users.at_dovecot ? "Dovecot has the accounts. Its users are listed here only if they have a grant, or are disabled." : "Nobody can log in."));
-  fill("alias-rows", rows(aliases, "aliases", aliasRow, 3, "No address stands for another."));
-  fill("ban-rows", rows(bans, "bans", banRow, 4, "Nobody is locked out."));
-  const again = held && [...$("people").querySelectorAll("[data-key]")].find((button) => button.dataset.key === held);
-  if (again) again.focus({ preventScroll: true });
+  const noUsers = users.at_dovecot ? ["Dovecot has the accounts", "Its users are listed here only if they have a grant, or are disabled."] : ["Nobody can log in yet", "Add a user, who can then send mail from a mail program."];
+  redraw("user-rows", listedRows(users, (users.users || []).map(userRow), { columns: 5, match, none: noUsers }));
+  const noAliases = ["There is no alias", "An alias such as sales@example.org passes its mail on to one address, or to several."];
+  redraw("alias-rows", listedRows(aliases, (aliases.aliases || []).map(aliasRow), { columns: 3, match, none: noAliases }));
 }
-function problemOf(answer, what = "see people, aliases and bans") {
-  if (answer.status !== 403) return [visible(errorOf(answer))];
-  return [`Only operators ${what}. `, button({ class: "link" }, "Log in as an operator", login)];
-}
-function rows(answer, kind, row, columns, none) {
-  const found = answer[kind].map(row);
-  const note = answer.next ? "There are more: find them by name." : found.length ? "" : $("find").value.trim() ? "None with this text." : none;
-  return note ? [...found, emptyRow(columns, note)] : found;
-}
-const told = (label, ...content) => el("td", { "data-label": label }, ...content);
-const act = (text, about, run) => button({ class: "act", "aria-label": `${text}: ${about}`, "data-key": `${text}: ${about}` }, text, run);
-
 function userRow(user) {
-  const apps = user.app_passwords.map((app) => el("li", {}, app.label, " ", act("Delete", `${app.label} of ${user.name}`, () => deleteApp(user, app))));
-  const grants = user.grants.map((address) => el("li", {}, address, " ", act("Revoke", `${address} of ${user.name}`, () => revoke(user, address))));
-  const passwordActs = user.has_account ? [act("Change password", user.name, () => changePassword(user)), act("New app password", user.name, () => addApp(user))] : [];
+  const chip = (text, verb, run) => el("li", {}, isolated(text), button({ class: "quiet", title: verb, "aria-label": `${verb}: ${text} of ${user.name}` }, "✕", run));
+  const chips = (items, verb, run) => el("ul", { class: "chips" }, ...items, el("li", { class: "add" }, button({ class: "quiet", "aria-label": `${verb}: ${user.name}` }, "+ Add", run)));
+  const apps = user.app_passwords.map((app) => chip(app.label, "Delete", () => deleteApp(user, app)));
+  const grants = user.grants.map((address) => chip(address, "Revoke", () => revoke(user, address)));
   return el("tr", {},
-    told("", el("b", {}, user.name)),
-    told("Password", user.is_disabled ? pill("bad", "disabled") : user.has_password ? "yes" : el("span", { class: "soft" }, user.has_account ? "none" : "no account here")),
-    told("App passwords", apps.length ? el("ul", { class: "apps" }, ...apps) : "–"),
-    told("Also sends as", grants.length ? el("ul", { class: "apps" }, ...grants) : "–"),
-    told("Added", user.has_account ? day(user.created) : "–"),
-    el("td", { class: "acts" }, ...passwordActs, act("Grant", user.name, () => grant(user.name)),
-      user.is_disabled ? act("Enable", user.name, () => enableUser(user)) : act("Disable", user.name, () => disableUser(user.name)), user.has_account ? act("Delete", user.name, () => deleteUser(user)) : ""),
+    cell("", { class: "long name" }, el("div", {}, el("b", {}, user.name), user.has_account ? el("p", { class: "soft" }, `since ${day(user.created)}`) : null)),
+    cell("Password", {}, user.is_disabled ? pill("bad", "disabled") : user.has_password ? "yes" : el("span", { class: "soft" }, user.has_account ? "none" : "no account here")),
+    cell("App passwords", { class: "long" }, user.has_account ? chips(apps, "New app password", () => addApp(user)) : "–"),
+    cell("Also sends as", { class: "long" }, chips(grants, "Grant", () => grant(user.name))),
+    el("td", { class: "acts" }, user.has_account ? rowButton("Change password", user.name, () => changePassword(user)) : null,
+      user.is_disabled ? rowButton("Enable", user.name, () => enableUser(user)) : rowButton("Disable", user.name, () => disableUser(user.name)),
+      user.has_account ? rowButton("Delete", user.name, () => deleteUser(user)) : null),
   );
 }
 function aliasRow(alias) {
-  return el("tr", {}, told("", el("b", {}, alias.name)), told("Leads to", alias.targets.join(", ")),
-    el("td", { class: "acts" }, act("Change", alias.name, () => changeAlias(alias)), act("Delete", alias.name, () => deleteAlias(alias))));
-}
-function banRow(ban) {
-  return el("tr", {}, told("", el("b", {}, ban.network)), told("Until", moment(ban.until)), told("Failures", whole(ban.failures)),
-    el("td", { class: "acts" }, act("Lift", ban.network, () => liftBan(ban))));
+  // With the targets in an attribute, the row and its buttons are replaced when those change.
+  return el("tr", { "data-targets": alias.targets.join(" ") }, cell("", { class: "long name" }, el("b", {}, alias.name)), cell("Leads to", { class: "long" }, alias.targets.join(", ")),
+    el("td", { class: "acts" }, rowButton("Change", alias.name, () => changeAlias(alias)), rowButton("Delete", alias.name, () => deleteAlias(alias))));
 }
 
 // ---- changes ----
-const warningsOf = (answer) => (answer.warnings || []).map((text) => el("p", {}, "Done, but ", ...withCode(text), "."));
 function change({ done = () => [], ...options }) {
-  askToChange({ ...options, after: showPeople, done: (answer) => {
-    const shown = [...done(answer), ...warningsOf(answer)];
-    return shown.length ? shown : null;
-  } });
+  askToChange({ ...options, after: showPeople, done: (answer) => [...done(answer), ...warningsOf(answer)] });
 }
 
 function mailProgram(answer, password) {
@@ -87,7 +59,7 @@ const differ = { ok: false, error: "The two passwords are not the same." };
 
 function addUser() {
   change({
-    title: "Add somebody", note: "Without a password only app passwords log in.", button: "Add",
+    title: "Add a user", note: "Without a password only app passwords log in.", button: "Add",
     fields: [{ name: "name", label: "Address", type: "email", required: "", autocomplete: "off" }, ...twice],
     run: ({ name, password, again }) => (password === again ? talk("/v1/users/add", { name, password }) : differ),
     done: (answer) => [el("p", {}, "Done, on all nodes. In a mail program:"), ...mailProgram(answer, "the one you gave")],
@@ -138,7 +110,7 @@ function revoke(user, address) {
   change({ title: `Revoke ${address}?`, note: `${user.name} loses this grant at once, in open sessions too.`, button: "Revoke", run: () => talk("/v1/users/revoke", { name: user.name, address }) });
 }
 
-const addresses = (text) => text.split(/[\s,;]+/).filter(Boolean);
+const addresses = (text) => text.match(/(?:"(?:\\.|[^"\\\n])*"|[^\s,;])+/g) || [];  // a quoted local part may have spaces
 const to = { name: "targets", label: "Leads to (one address a line)", tag: "textarea", rows: 5, required: "" };
 function addAlias() {
   change({
@@ -147,30 +119,32 @@ function addAlias() {
     run: ({ name, targets }) => talk("/v1/aliases/add", { name, targets: addresses(targets) }),
   });
 }
-function changeAlias(alias) {
+function changeAlias({ name, targets: listed }) {
+  let expected = listed;
   change({
-    title: alias.name, button: "Change", fields: [{ ...to, value: alias.targets.join("\n") }],
-    run: async ({ targets }) => {  // send only the differences, to keep concurrent changes by others
-      const wanted = addresses(targets), more = wanted.filter((one) => !alias.targets.includes(one)), gone = alias.targets.filter((one) => !wanted.includes(one));
-      if (!wanted.length) return { ok: false, error: "It must lead to somebody; or delete it." };
-      if ([...wanted, ...alias.targets].some((one) => one.startsWith("@"))) return talk("/v1/aliases/put", { name: alias.name, targets: wanted });  // an alias domain has one target
-      const added = more.length ? await talk("/v1/aliases/add", { name: alias.name, targets: more }) : { ok: true };
-      return added.ok && gone.length ? talk("/v1/aliases/delete", { name: alias.name, targets: gone }) : added;
+    title: name, button: "Change", fields: [{ ...to, value: listed.join("\n") }],
+    run: async ({ targets }) => {
+      if (!addresses(targets).length) return { ok: false, error: "It must lead to somebody; or delete it." };
+      const answer = await talk("/v1/aliases/put", { name, targets: addresses(targets), expected });
+      if (answer.code !== "conflict") return answer;
+      const now = await talk(`/v1/aliases?limit=${ALIASES_SEARCHED}&match=${encodeURIComponent(name)}`);
+      const found = now.aliases?.find((one) => one.name === name);
+      if (!found && (!now.ok || now.next)) return answer;
+      expected = found?.targets ?? [];
+      showPeople();
+      const other = found ? `Somebody else has changed this alias meanwhile. It now leads to ${expected.join(", ")}.` : "Somebody else has deleted this alias meanwhile.";
+      return { ok: false, error: `${other}\nNothing was saved. If you press Change again, it leads to exactly the addresses in the field.` };
     },
   });
 }
 function deleteAlias(alias) {
   change({ title: `Delete ${alias.name}?`, note: `It leads to ${alias.targets.join(", ")}.`, button: "Delete", run: () => talk("/v1/aliases/delete", { name: alias.name }) });
 }
-function liftBan(ban) {
-  change({ title: `Let ${ban.network} log in again?`, note: `It had ${ban.failures} wrong passwords.`, button: "Lift the ban", run: () => talk("/v1/bans/delete", { network: ban.network }) });
-}
 
 $("add-user").addEventListener("click", addUser);
 $("add-grant").addEventListener("click", () => grant());
 $("disable-user").addEventListener("click", () => disableUser());
 $("add-alias").addEventListener("click", addAlias);
-$("people").addEventListener("toggle", () => { if ($("people").open) showPeople(); });
-$("login").addEventListener("close", () => { if ($("people").open) showPeople(); });
-$("find").addEventListener("input", () => { const now = ++finding; setTimeout(() => { if (now === finding) showPeople(); }, FIND_MS); });
-setInterval(() => { if ($("people").open && !document.hidden && !document.querySelector("dialog[open]")) showPeople(); }, PEOPLE_EVERY_MS);
+whenTyped("find", showPeople);
+panels.people = { show: showPeople };
+poll("people", showPeople, PEOPLE_EVERY_MS);

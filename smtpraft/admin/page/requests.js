@@ -1,8 +1,7 @@
-// Requests to the node, the token, and the dialog that confirms a change.
+// Requests to the node, and the dialog that confirms a change.
 // The token travels in a header and changes are sent as JSON, so another site cannot make the browser send either.
 
-let token = sessionStorage.getItem("smtpraft-token") || "";
-let mayOperate = false;
+const ROWS_SHOWN = 50;
 
 const credentials = () => (token ? { Authorization: `Bearer ${token}` } : {});
 const errorOf = (answer) => answer.error || `HTTP ${answer.status}`;
@@ -16,59 +15,21 @@ async function talk(path, body) {
     return { ...(await answer.json()), ok: answer.ok, status: answer.status };
   } catch { return { ok: false, status: 0, error: `This node does not answer.${body ? " It may be done or not: look before you repeat it." : ""}` }; }
 }
-async function learnRole() {
-  const answer = await talk("/v1/operator");
-  if (answer.status) mayOperate = answer.ok;
-  $("operate").hidden = answer.status !== 403;
-  followRole();
-  if (answer.status !== 401) loadEvents();
-}
-// Fetches what only an operator may see, or takes it off the page.
-function followRole() {
-  if (!mayOperate) fetchedEvents = fetchedEvents.filter((event) => event.kind !== "change");
-  followRevision();
-  if (search?.results.length) drawResults();
-  loadSenders();
-}
 
-// ---- the token ----
-function login() {
-  if (!$("login").open) $("login").showModal();
-}
-function unauthorized(sent) {
-  if (sent !== token) return;  // the answer to an earlier token
-  if (token) $("login-error").textContent = "This node does not accept that token.";
-  token = "";
-  mayOperate = false;
-  sessionStorage.removeItem("smtpraft-token");
-  followRole();
-  login();
-}
-// Calls `accepted` once the node has accepted the token in the dialog. A wrong token leaves the previous one in use.
-async function tryToken(accepted) {
-  const given = $("token").value.trim();
-  let error = "This node does not accept that token.";
-  if (/^[ -~]+$/.test(given)) {  // other characters cannot be sent in a header
-    try {
-      const answer = await fetch("/v1/operator", { headers: { Authorization: `Bearer ${given}` }, cache: "no-store" });
-      if (answer.status !== 401) error = "";
-    } catch { error = "This node does not answer."; }
-  }
-  $("login-error").textContent = error;
-  if (error) { $("token").select(); return; }
-  token = given;
-  sessionStorage.setItem("smtpraft-token", token);
-  $("token").value = "";
-  $("login").close();
-  accepted();
+// Returns the rows of a table for one page of a listing. `match` is the text that was searched for, and `none` has the
+// title and the hint of an empty table.
+function listedRows(answer, rows, { columns, match, none }) {
+  if (!answer.ok) return [emptyRow(columns, "This list is not available", errorOf(answer))];
+  if (answer.next) return [...rows, noteRow(columns, "There are more: find them by name.")];
+  return rows.length ? rows : [match ? emptyRow(columns, "None with this text") : emptyRow(columns, ...none)];
 }
 
 // ---- changes ----
 let submit = null;
 
 // Opens the dialog. `run(values)` returns a result of `talk`; `done(answer)` returns what to show next, or nothing to close.
-// `after()` is called once the change is made.
-function askToChange({ title, note, fields = [], button, run, done = () => null, after = () => null }) {
+// `shown` are elements above the fields. `after()` is called once the change is made.
+function askToChange({ title, note, shown = [], fields = [], button, run, done = () => null, after = () => null }) {
   $("change-title").textContent = visible(title);
   $("change-note").textContent = visible(note || "");
   $("change-error").textContent = "";
@@ -78,7 +39,7 @@ function askToChange({ title, note, fields = [], button, run, done = () => null,
     input.value = value;
     return el("label", {}, label, input);
   });
-  fill("change-fields", inputs);
+  fill("change-fields", [...shown, ...inputs]);
   $("change-do").textContent = button;
   $("change-do").hidden = false;
   $("change-cancel").textContent = "Cancel";
@@ -93,7 +54,7 @@ function askToChange({ title, note, fields = [], button, run, done = () => null,
     $("change-do").disabled = false;
     if (!answer.ok) { $("change-error").textContent = visible(errorOf(answer)); return; }
     const result = done(answer);
-    if (result) {
+    if (result?.length) {
       $("change-note").textContent = "";
       $("change-error").textContent = "";
       fill("change-fields", result);
@@ -102,10 +63,12 @@ function askToChange({ title, note, fields = [], button, run, done = () => null,
       $("change-cancel").focus({ preventScroll: true });
     } else closeChange();
     after();
-    loadEvents();
   };
-  $("change").showModal();
+  if (!$("change").open) $("change").showModal();
+  (inputs[0]?.control ?? $("change-cancel")).focus({ preventScroll: true });
 }
+const warningsOf = (answer) => (answer.warnings || []).map((text) => el("p", {}, "Done, but ", ...withCode(text), "."));
+
 function closeChange() {
   $("change").close();
   $("change-fields").replaceChildren();  // remove passwords from the page

@@ -1,56 +1,100 @@
-// Lists, block and allow, and the form that asks what would happen to a message. All of it needs the role operate.
+// Blocks, bans and the other lists, and the form that asks what would happen to a message.
 
-const LIST_NOTES = {
-  block: "Strangers’ mail from there is refused, on all nodes. Users and relay networks are not affected.",
-  allow: "Mail from there skips the greylist and DNS block lists. Filters, DMARC and the list block still apply.",
-};
-const LIFETIMES = [[0, "until it is deleted"], [3600, "an hour"], [86400, "a day"], [604800, "a week"], [2592000, "30 days"]];
+const BLOCK_LISTS = { "block:from": "the From: that readers see", "block": "the envelope sender" };
+const LIST_NOTES = { allow: "Mail from there skips the greylist and DNS block lists. Filters, DMARC and blocks still apply." };
+const BLOCK_NOTE = "Strangers’ mail from there is refused, on all nodes. Users and relay networks are not affected.";
+const LIFETIMES = [[0, "until it is lifted"], [3600, "an hour"], [86400, "a day"], [604800, "a week"], [2592000, "30 days"]];
+const ENTRY_FIELDS = [{ name: "expire", label: "For how long", options: LIFETIMES }, { name: "comment", label: "Comment", maxlength: 200, autocomplete: "off" }];
 const OUTCOME_TONES = { accepted: "good", deferred: "warn", quarantined: "bad", refused: "bad" };
+const LISTS_EVERY_MS = 10000;
 let listTurn = 0;
 let explainTurn = 0;
 
-// ---- beside a search result ----
+const addEntry = (name, entry, { comment, expire }) => talk("/v1/lists/add", { name, entries: [entry], comment, expire_s: Number(expire) });
+
+// ---- in a message's story ----
+// Returns the buttons that block or allow the sender of a stranger's message.
 function listButtons(result) {
-  if (!mayOperate || result.user || !result.client) return [];
-  const { sender, client } = result, domain = sender.slice(sender.lastIndexOf("@"));
-  const options = [...(sender.includes("@") ? [[sender, `the sender ${sender}`], [domain, `all senders ${domain}`]] : []), [client, `the client ${client}`]];
-  return [["block", "Block"], ["allow", "Allow"]].map(([name, verb]) =>
-    button({ class: "act", "aria-label": `${verb}: ${sender || "<>"} at ${client}` }, verb, () => askToList(name, verb, { label: "Whom", options })));
+  if (!may("helpdesk") || result.user || !result.client) return [];
+  const client = (list) => (may("operate") ? [{ list, entry: result.client, text: `The client ${result.client}` }] : []);
+  const blocks = [...choicesOf("block:from", "From:", result.header_from), ...choicesOf("block", "Envelope sender", result.sender), ...client("block")];
+  const allows = [...choicesOf("allow", "Envelope sender", result.sender), ...client("allow")];
+  return [
+    blocks.length ? button({}, "Block…", () => askToChoose("Block", BLOCK_NOTE, blocks)) : null,
+    may("operate") ? button({}, "Allow…", () => askToChoose("Allow", LIST_NOTES.allow, allows)) : null,
+  ].filter(Boolean);
 }
-function askToList(name, verb, entry) {
+function choicesOf(list, label, address) {
+  if (!address?.includes("@")) return [];
+  const domain = address.slice(address.lastIndexOf("@"));
+  return [{ list, entry: address, text: `${label} ${address}` }, { list, entry: domain, text: `${label} anybody ${domain}` }];
+}
+function askToChoose(verb, note, choices) {
   askToChange({
-    title: `Add to the list ${name}`, note: Object.hasOwn(LIST_NOTES, name) ? LIST_NOTES[name] : `It applies to the rules that name list:${name}.`, button: verb,
-    fields: [{ name: "entry", ...entry }, { name: "expire", label: "For how long", options: LIFETIMES }, { name: "comment", label: "Comment", maxlength: 200, autocomplete: "off" }],
-    run: (values) => talk("/v1/lists/add", { name, entries: [values.entry], comment: values.comment, expire_s: Number(values.expire) }),
-    done: (answer) => [el("p", {}, isolated(answer.entries[0]), ` is in the list ${name}. The section “Lists” can take it out again.`), ...warningsOf(answer)],
-    after: showList,
+    title: `${verb} this sender`, note, button: verb,
+    fields: [{ name: "choice", label: "Whom", options: choices.map(({ text }, place) => [place, text]) }, ...ENTRY_FIELDS],
+    run: (values) => addEntry(choices[values.choice].list, choices[values.choice].entry, values),
+    done: (answer) => [el("p", {}, isolated(answer.entries[0]), ` is in the list ${answer.name}. You can take it out again under “Blocks and bans”.`), ...warningsOf(answer)],
   });
 }
 
 // ---- the lists ----
-async function showList() {
-  if (!$("lists").open) return;
-  const turn = ++listTurn, all = await talk("/v1/lists"), match = $("list-find").value.trim();
-  const name = all.lists?.find((one) => one.name === $("list-name").value)?.name ?? "block";
-  const page = all.ok ? await talk(`/v1/lists/entries?name=${name}&limit=${ROWS_SHOWN}&match=${encodeURIComponent(match)}`) : all;
+async function showLists() {
+  const turn = ++listTurn, match = $("list-find").value.trim(), query = `limit=${ROWS_SHOWN}&match=${encodeURIComponent(match)}`;
+  const entriesOf = async (name) => ({ name, ...(await talk(`/v1/lists/entries?name=${encodeURIComponent(name)}&${query}`)) });
+  const [bans, all, ...blocks] = await Promise.all([talk(`/v1/bans?${query}`), may("operate") ? talk("/v1/lists") : {}, ...Object.keys(BLOCK_LISTS).map(entriesOf)]);
+  const others = (all.lists || []).filter((one) => !Object.hasOwn(BLOCK_LISTS, one.name));
+  const other = may("operate") && await entriesOf(others.find((one) => one.name === $("list-name").value)?.name ?? "allow");
   if (turn !== listTurn) return;
-  $("list-parts").hidden = !page.ok;
-  fill("list-problem", page.ok ? [] : problemOf(page, "see lists"));
-  if (!page.ok) return;
-  redraw("list-name", all.lists.map((one) => el("option", { value: one.name }, `${one.name} (${whole(one.size)})`)));
-  $("list-name").value = name;
-  const found = page.entries.map((one) => el("tr", {},
-    cell("", { class: "long" }, el("b", {}, isolated(one.entry))), cell("Comment", { class: "long" }, isolated(one.comment || "–")),
-    cell("Expires", {}, one.expires ? moment(one.expires) : "never"), cell("Source", { class: "long" }, isolated(one.source || "–")),
-    el("td", { class: "acts" }, act("Delete", `${one.entry} from ${name}`, () => askToUnlist(name, one)))));
-  const note = page.next ? "There are more: find them by name." : found.length ? "" : match ? "None with this text." : "The list is empty.";
-  redraw("list-rows", note ? [...found, emptyRow(5, note)] : found);
+  drawBlocks(blocks.filter((list) => list.status !== 404), match);  // a list may not exist before its first entry
+  redraw("ban-rows", listedRows(bans, (bans.bans || []).map(banRow), { columns: 4, match, none: ["Nobody is locked out"] }));
+  if (!other) return;
+  redraw("list-name", others.map((one) => el("option", { value: one.name }, `${one.name} (${whole(one.size)})`)));
+  $("list-name").value = other.name;
+  redraw("list-rows", listedRows(other, (other.entries || []).map((one) => entryRow(other.name, one)), { columns: 4, match, none: ["The list is empty"] }));
 }
-function askToUnlist(name, { entry, source }) {
+function drawBlocks(lists, match) {
+  const rows = lists.flatMap(({ name, entries = [] }) => entries.map((one) => entryRow(name, one)));
+  const both = lists.find((list) => !list.ok) ?? { ok: true, next: lists.some((list) => list.next) };
+  redraw("block-rows", listedRows(both, rows, { columns: 5, match, none: ["Nobody is blocked", "To block the sender of a message, open the message and choose Block."] }));
+}
+function entryRow(name, one) {
+  const isBlock = Object.hasOwn(BLOCK_LISTS, name), isNetwork = /^[\d./]+$|:/.test(one.entry) && !one.entry.includes("@");
+  const mayDelete = may("operate") || one.entry.includes("@"), verb = isBlock ? "Lift" : "Delete";
+  return el("tr", {},
+    cell("", { class: "long name" }, el("b", {}, isolated(one.entry))), isBlock ? cell("Compared with", { class: "long" }, isNetwork ? "the client’s address" : BLOCK_LISTS[name]) : null,
+    cell("Comment", { class: "long" }, isolated([one.comment, one.source && `imported from ${one.source}`].filter(Boolean).join("; ") || "–")), cell("Expires", {}, one.expires ? moment(one.expires) : "never"),
+    el("td", { class: "acts" }, mayDelete ? rowButton(verb, `${one.entry} in ${name}`, () => askToUnlist(name, one, verb)) : null));
+}
+function banRow(ban) {
+  return el("tr", {}, cell("", { class: "long name" }, el("b", {}, ban.network)), cell("Until", {}, moment(ban.until)), cell("Wrong passwords", {}, whole(ban.failures)),
+    el("td", { class: "acts" }, rowButton("Lift", ban.network, () => askToLiftBan(ban))));
+}
+function askToBlock() {
   askToChange({
-    title: `Delete ${entry} from the list ${name}?`, note: source && `The next import from ${source} may bring it back.`, button: "Delete",
-    run: () => talk("/v1/lists/delete", { name, entries: [entry] }), done: (answer) => answer.warnings && warningsOf(answer), after: showList,
+    title: "Block a sender", note: BLOCK_NOTE, button: "Block",
+    fields: [
+      { name: "entry", label: may("operate") ? "Address, @domain, .subdomains or network" : "Address or @domain", required: "", ...PLAIN },
+      { name: "list", label: "Compare it with", options: Object.entries(BLOCK_LISTS).map(([name, text]) => [name, name === "block" && may("operate") ? `${text}, or the client’s address` : text]) }, ...ENTRY_FIELDS,
+    ],
+    run: (values) => addEntry(values.list, values.entry.trim(), values), done: warningsOf, after: showLists,
   });
+}
+function askToList(name) {
+  askToChange({
+    title: `Add to the list ${name}`, note: Object.hasOwn(LIST_NOTES, name) ? LIST_NOTES[name] : `It applies to the rules that name list:${name}.`, button: "Add",
+    fields: [{ name: "entry", label: "Address, @domain, .subdomains or network", required: "", ...PLAIN }, ...ENTRY_FIELDS],
+    run: (values) => addEntry(name, values.entry.trim(), values), done: warningsOf, after: showLists,
+  });
+}
+function askToUnlist(name, { entry, source }, verb) {
+  askToChange({
+    title: `Take ${entry} out of the list ${name}?`, note: source && `The next import from ${source} may bring it back.`, button: verb,
+    run: () => talk("/v1/lists/delete", { name, entries: [entry] }), done: warningsOf, after: showLists,
+  });
+}
+function askToLiftBan({ network, failures }) {
+  askToChange({ title: `Let ${network} log in again?`, note: `It had ${failures} wrong passwords.`, button: "Lift the ban", run: () => talk("/v1/bans/delete", { network }), after: showLists });
 }
 
 // ---- explain ----
@@ -61,15 +105,16 @@ async function explain() {
   $("explain-steps").hidden = true;
   const answer = await talk("/v1/explain", { ...given, recipients: addresses(given.recipients), listener: Number(given.listener), message });
   if (turn !== explainTurn) return;
-  fill("explain-status", answer.ok ? [pill(OUTCOME_TONES[answer.outcome], answer.outcome), " ", isolated(answer.summary)] : problemOf(answer, "may ask this"));
+  fill("explain-status", answer.ok ? [pill(OUTCOME_TONES[answer.outcome], answer.outcome), " ", isolated(answer.summary)] : [visible(errorOf(answer))]);
   $("explain-steps").hidden = !answer.ok;
   fill("explain-rows", (answer.steps || []).map((step) => el("tr", {},
     cell("", {}, el("b", {}, step.stage)), cell("About", { class: "long" }, isolated(step.subject || "–")), cell("Result", { class: "long" }, el("bdi", { dir: "ltr" }, ...withCode(step.text))))));
 }
 
-$("lists").addEventListener("toggle", showList);
-$("login").addEventListener("close", showList);
-$("list-name").addEventListener("change", showList);
-$("list-find").addEventListener("input", () => { const now = ++listTurn; setTimeout(() => { if (now === listTurn) showList(); }, FIND_MS); });
-$("list-add").addEventListener("click", () => askToList($("list-name").value, "Add", { label: "Address, @domain, .subdomains or network", required: "", autocomplete: "off" }));
+$("list-name").addEventListener("change", showLists);
+whenTyped("list-find", showLists);
+$("block-add").addEventListener("click", askToBlock);
+$("list-add").addEventListener("click", () => askToList($("list-name").value));
+panels["mail/blocks"] = { show: showLists };
+poll("mail/blocks", showLists, LISTS_EVERY_MS);
 $("explain-form").addEventListener("submit", (event) => { event.preventDefault(); explain(); });

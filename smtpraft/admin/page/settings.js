@@ -1,75 +1,129 @@
-// The cluster's document and its history. Both need the role operate, and are fetched when the revision changes.
+// The editor of the cluster's document, and its history. Both need the role operate.
+// Only the user replaces an edited text: not a refusal, and not a revision that somebody else has saved.
 
 const AUTHOR = "status page";
-const DIFF_LINES_MAX = 200;
+const DIFF_LINES_MAX = 5000;
+let base = null;  // the revision from which the editor's text was made: its number and its text
+let newest = null;  // the active revision, with its text
 let revisions = [];  // newest first
-let settingsKey = "";  // the revision and the role for which they were fetched
-let shownRevision = 0;
-let textTurn = 0;
+let fetchedRevision = -1;  // the active revision when it was last fetched; null without a document
+let isChecking = false;
 
-const revisionEvents = () => revisions.map((one) => ({ kind: "revision", time: one.time, author: one.author, text: `Revision ${one.revision}: ${one.summary}` }));
+// A text box turns each line end into a line feed.
+const isEdited = () => Boolean(base) && $("document-text").value !== base.text.replace(/\r\n?/g, "\n");
 
-async function followRevision() {
-  const key = `${last?.revision} ${mayOperate}`;
-  if (!last || key === settingsKey) return;
-  settingsKey = key;
-  const hasDocument = mayOperate && Boolean(last.revision);
-  const answer = hasDocument ? await talk("/v1/config/history?linearizable=0") : { ok: true, revisions: [] };
-  if (key !== settingsKey) return;
-  if (!answer.ok) { settingsKey = ""; setText($("settings-status"), errorOf(answer)); return; }
-  revisions = answer.revisions;
-  drawEvents();
-  $("add-domain").hidden = $("settings-parts").hidden = !hasDocument;
-  fill("settings-status",
-    !last.revision ? withCode("Each node has its settings in its own file. `smtpraft config adopt` turns them into one document for all nodes. In Kubernetes, edit the ConfigMap instead.")
-      : !mayOperate ? ["Only operators see the settings. ", button({ class: "link" }, "Log in as an operator", login)]
-        : withCode("One document for all nodes. Change it with `smtpraft config edit`."));
-  showRevision(hasDocument ? last.revision : 0);
-}
-function drawRevisions() {
-  redraw("revision-rows", revisions.map(({ revision, adopted, time, author, summary }) => el("li", { "aria-current": revision === shownRevision ? "true" : null },
-    el("p", {}, adopted ? button({ class: "link" }, `Revision ${revision}`, () => showRevision(revision)) : `Revision ${revision}`, " ", revision === last.revision ? pill("good", "active") : null),
-    el("p", {}, isolated(summary)), el("p", { class: "soft" }, moment(time), author ? ", by " : "", isolated(author)))));
-}
-async function showRevision(number) {
-  const mine = ++textTurn;
-  shownRevision = number;
+async function followRevision({ revision }) {
+  if (revision === fetchedRevision) return;
+  fetchedRevision = revision;
+  const [active, listed] = revision ? await Promise.all([talk(`/v1/config/revisions/${revision}?linearizable=0`), talk("/v1/config/history?linearizable=0")]) : [];
+  if (revision !== fetchedRevision) return;
+  const failed = revision && [active, listed].find((answer) => !answer.ok);
+  setText($("document-problem"), failed ? errorOf(failed) : "");
+  if (failed) { fetchedRevision = -1; return; }
+  $("no-document").hidden = Boolean(revision);
+  $("document-parts").hidden = !revision && !isEdited();
+  if (!revision) return;
+  newest = active;
+  revisions = listed.revisions;
+  if (base && base.revision > revision) return;  // this tab has just saved a later one
+  if (!isEdited() || $("document-text").value === newest.text) startFrom(newest);
+  drawEditor();
   drawRevisions();
-  for (const id of ["revision-title", "revision-diff", "revision-text"]) fill(id, []);
-  $("revision-back").hidden = true;
-  if (!number || !$("settings").open) return;
-  const before = revisions.find((one) => one.revision < number), read = (revision) => talk(`/v1/config/revisions/${revision}?linearizable=0`);
-  const [answer, earlier] = await Promise.all([read(number), before?.adopted ? read(before.revision) : {}]);
-  if (mine !== textTurn) return;
-  setText($("revision-title"), answer.ok ? `Revision ${number}` : errorOf(answer));
-  if (!answer.ok) return;
-  setText($("revision-text"), linesOf(answer).join("\n"));
-  $("revision-back").hidden = number === last.revision;
-  if (earlier.ok) fill("revision-diff", differences(linesOf(earlier), linesOf(answer)));
 }
-const linesOf = (revision) => revision.text.split(/\r?\n/);
-
-// Returns the lines that one text has more often than the other. That takes linear time, and shows no line that only moved.
-function differences(before, after) {
-  const surplus = (lines, others, tag, sign) => {
-    const counts = new Map();
-    for (const line of others) counts.set(line, (counts.get(line) || 0) + 1);
-    const found = lines.filter((line) => counts.set(line, (counts.get(line) || 0) - 1).get(line) < 0 && line.trim());
-    const more = found.length > DIFF_LINES_MAX ? [`… and ${whole(found.length - DIFF_LINES_MAX)} more lines`] : [];
-    return [...found.slice(0, DIFF_LINES_MAX), ...more].map((line) => el(tag, {}, `${sign} ${line}`));
-  };
-  return [...surplus(before, after, "del", "−"), ...surplus(after, before, "ins", "+")];
+function startFrom(revision) {
+  base = revision;
+  if ($("document-text").value !== revision.text) $("document-text").value = revision.text;
+  setText($("document-error"), "");
+  drawEditor();
+}
+function drawEditor() {
+  const isBehind = newest.revision > base.revision;
+  setText($("document-note"), isChecking ? "All nodes check the text…" : isEdited() ? `Revision ${base.revision}, with changes that are not saved.` : `Revision ${base.revision}. These settings apply to all nodes.`);
+  $("document-discard").disabled = !isEdited() && !isBehind;
+  $("document-review").disabled = !isEdited();
+  $("document-conflict").hidden = !isBehind;
+  redraw("document-conflict", isBehind ? conflictNotice() : []);
+}
+function conflictNotice() {
+  const { revision, author, diff } = newest, isNext = revision === base.revision + 1;
+  return [
+    el("p", {}, el("b", {}, isolated(author || "Somebody else"), ` has saved revision ${revision} while you were editing.`), " Your text is kept below, and is not saved."),
+    isNext && diff ? diffOf(diff) : el("p", {}, `The history shows what has changed since revision ${base.revision}.`),
+    el("p", {}, "Take those changes over into your text, or saving it will undo them."),
+    button({ "data-revision": revision }, `Go on from revision ${revision}`, () => { base = newest; setText($("document-error"), ""); drawEditor(); $("document-text").focus(); }),
+  ];
+}
+// Draws the hunks of a unified diff.
+function diffOf(diff) {
+  const lines = diff.split("\n").slice(0, -1), more = lines.length - DIFF_LINES_MAX;
+  const drawn = lines.slice(0, DIFF_LINES_MAX).map((line) => (line[0] === "@" ? el("small", {}, `From line ${/\+(\d+)/.exec(line)[1]}`) : el({ "-": "del", "+": "ins" }[line[0]] || "span", {}, line)));
+  return el("pre", { class: "diff", tabindex: 0, role: "region", "aria-label": "The lines that are removed and added" }, ...drawn, more > 0 ? el("small", {}, `… and ${whole(more)} more lines`) : null);
 }
 
-// What is left to say after a change of the document.
-const remarksOf = ({ warnings = [], behind = [] }) => [...warnings, ...(behind.length ? [`Not in use yet on ${behind.join(", ")}.`] : [])].map((text) => el("p", {}, ...withCode(text)));
+// What is left to say about a change of the document.
+const remarksOf = ({ warnings = [], behind = [] }) => [...warnings, ...(behind.length ? [`Not in use yet on ${behind.join(", ")}.`] : [])].map((text) => el("p", { class: "callout" }, ...withCode(text)));
+const keepingText = (answer) => (answer.code === "conflict" ? { ...answer, error: "Somebody else has saved the document first, so nothing was saved. Your text is kept." } : answer);
 
-function askToGoBack() {
-  const body = { revision: shownRevision, expected: last.revision, author: AUTHOR };
+async function review() {
+  if (isChecking) return;
+  const request = { text: $("document-text").value, expected: base.revision, author: AUTHOR };
+  isChecking = true;
+  drawEditor();
+  const tried = keepingText(await talk("/v1/config", { ...request, dry_run: true }));
+  isChecking = false;
+  drawEditor();
+  setText($("document-error"), tried.ok ? "" : errorOf(tried));
+  if (tried.ok && caller) askToSave(request, tried);
+}
+// Saves exactly the text that was compared, and only on top of the revision that it was compared with.
+function askToSave(request, tried) {
+  let saved = null;
   askToChange({
-    title: `Go back to revision ${body.revision}?`, note: "Its text becomes a new revision, on all nodes. Keys and passwords stay as they are.", button: "Go back",
-    run: () => talk("/v1/config/undo", body), done: (answer) => [el("p", {}, `Revision ${answer.revision} has this text.`), ...remarksOf(answer)],
+    title: "Save these changes?", button: "Save",
+    note: tried.changed.length ? `They change ${tried.changed.join(", ")}, on all nodes.` : "No setting gets another value.",
+    shown: [diffOf(tried.diff ?? ""), ...remarksOf(tried)], fields: [{ name: "summary", label: "Why, for the history", placeholder: "optional", maxlength: 200, autocomplete: "off" }],
+    run: async ({ summary }) => (saved = keepingText(await talk("/v1/config", { ...request, summary }))),
+    done: (answer) => remarksOf({ behind: answer.behind }),
+    after: () => { base = { revision: saved.revision, text: request.text }; drawEditor(); },
   });
 }
-$("settings").addEventListener("toggle", () => showRevision(shownRevision));
-$("revision-back").addEventListener("click", askToGoBack);
+function askToDiscard() {
+  askToChange({ title: "Discard your changes?", note: `The editor then shows revision ${newest.revision}.`, button: "Discard", run: () => ({ ok: true }), after: () => startFrom(newest) });
+}
+
+// ---- the history ----
+function drawRevisions() {
+  redraw("revision-rows", revisions.map(({ revision, adopted, time, author, summary }) => el("li", {},
+    el("p", {}, adopted ? button({ class: "link" }, `Revision ${revision}`, () => showRevision(revision)) : `Revision ${revision}`, " ", revision === newest.revision ? pill("good", "active") : null),
+    el("p", {}, isolated(summary)), el("p", { class: "soft" }, moment(time), author ? ", by " : "", isolated(author)))));
+}
+async function showRevision(revision) {
+  const found = await talk(`/v1/config/revisions/${revision}?linearizable=0`), expected = newest.revision;
+  setText($("document-problem"), found.ok ? "" : errorOf(found));
+  if (!found.ok) return;
+  const text = el("details", found.diff ? {} : { open: "" }, el("summary", {}, "Its whole text"), el("pre", { id: "revision-text", tabindex: 0 }, found.text.replaceAll("\r\n", "\n")));
+  askToChange({
+    title: `Revision ${revision}`, note: found.summary, button: "Go back to this revision…", shown: [...(found.diff ? [diffOf(found.diff)] : []), text],
+    run: async () => {
+      const request = { revision, expected, author: AUTHOR }, tried = await talk("/v1/config/undo", { ...request, dry_run: true });
+      if (tried.ok && $("change").open) askToGoBack(request, tried);
+      return tried;
+    },
+  });
+  if (revision !== expected) return;
+  $("change-do").hidden = true;
+  setText($("change-cancel"), "Close");
+}
+function askToGoBack(request, tried) {
+  askToChange({
+    title: `Go back to revision ${request.revision}?`, note: "Its text becomes a new revision, on all nodes. Keys and passwords stay as they are.", button: "Go back",
+    shown: [diffOf(tried.diff ?? ""), ...remarksOf(tried)],
+    run: () => talk("/v1/config/undo", request), done: (answer) => [el("p", {}, `Revision ${answer.revision} has this text.`), ...remarksOf(answer)],
+  });
+}
+
+$("document-text").addEventListener("input", drawEditor);
+$("document-review").addEventListener("click", review);
+$("document-discard").addEventListener("click", askToDiscard);
+addEventListener("beforeunload", (event) => { if (isEdited()) event.preventDefault(); });
+panels.settings = { follow: followRevision };

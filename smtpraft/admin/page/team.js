@@ -1,0 +1,55 @@
+// The named tokens, and the record of changes. Both need the role operate.
+
+const TEAM_EVERY_MS = 10000;
+let tokensTurn = 0;
+let record = null;  // the changes that are shown, and where the next page begins
+
+// ---- tokens ----
+async function loadTokens() {
+  const turn = ++tokensTurn, answer = await talk("/v1/tokens");
+  if (turn !== tokensTurn) return;
+  const rows = (answer.tokens || []).map(({ name, role, login, created }) => el("tr", {},
+    cell("", { class: "long name" }, el("span", {}, el("b", {}, name), name === caller?.name ? el("small", {}, " yours") : null)),
+    cell("Role", { class: "long" }, el("span", {}, pill(role === "operate" ? "lead" : "", role), login ? el("small", {}, " of ", isolated(login)) : null)), cell("Added", {}, day(created)),
+    el("td", { class: "acts" }, rowButton("Revoke", name, () => askToRevoke(name)))));
+  redraw("token-rows", listedRows(answer, rows, { columns: 4, none: ["There is no named token yet", "Give each colleague and each program a token of its own. The record then names who did what."] }));
+}
+function askToRevoke(name) {
+  askToChange({
+    title: `Revoke ${name}?`, note: `${name === caller.name ? "You are logged in with this token. " : ""}It stops working on all nodes, in open pages too. This cannot be undone.`, button: "Revoke",
+    run: () => talk("/v1/tokens/revoke", { name }), after: loadTokens,
+    done: ({ unconfirmed = [] }) => unconfirmed.map((node) => el("p", {}, `No answer from ${node}: until it is back, the token can read there, but no text of a message.`)),
+  });
+}
+
+// ---- the record of changes ----
+function loadChanges() {
+  record = { match: $("changes-find").value.trim(), events: [], next: "", pages: 0 };
+  return continueChanges();
+}
+async function continueChanges() {
+  const mine = record;
+  if (mine.isBusy) return;
+  mine.isBusy = true;
+  const answer = await talk(`/v1/changes?limit=${ROWS_SHOWN}&match=${encodeURIComponent(mine.match)}&after=${encodeURIComponent(mine.next)}`);
+  mine.isBusy = false;
+  if (mine !== record) return;
+  setText($("changes-problem"), answer.ok ? "" : errorOf(answer));
+  if (!answer.ok) return;
+  Object.assign(mine, { events: [...mine.events, ...answer.events], next: answer.next, pages: mine.pages + 1 });
+  if (!mine.next && document.activeElement === $("changes-more")) $("changes").focus({ preventScroll: true });
+  $("changes-more").hidden = !mine.next;
+  redraw("change-rows", mine.events.length ? mine.events.map(changeRow) : [emptyRow(4, mine.match ? "None with this text" : "Nothing has been changed yet")]);
+}
+function changeRow({ time, author, text, count, result, node }) {
+  const more = count > 1 ? el("small", {}, ` and ${whole(count - 1)} more like it`) : null;
+  const doubt = result === "unknown" ? [" ", el("span", { class: "pill warn", title: "It was asked for, and may have been done or not." }, "result unknown")] : [];
+  return el("tr", {}, cell("", { class: "time" }, moment(time)), cell("Who", { class: "long" }, isolated(author)), cell("What", { class: "long what" }, el("span", {}, isolated(text), more, ...doubt)), cell("Node", {}, node));
+}
+
+$("changes-more").addEventListener("click", continueChanges);
+whenTyped("changes-find", loadChanges);
+panels["settings/tokens"] = { show: loadTokens };
+panels["settings/changes"] = { show: loadChanges };
+poll("settings/tokens", loadTokens, TEAM_EVERY_MS);
+poll("settings/changes", () => record.pages <= 1 && !record.isBusy && loadChanges(), TEAM_EVERY_MS);  // older pages stay as they were read
