@@ -21,7 +21,7 @@ MOVED: Final = ("monitoring.md",)
 
 TASK_PAGES: Final = (
     *("troubleshooting.md", "api.md", "certificates.md", "commands.md", "configuration.md", "from-postfix.md"),
-    *("rules.md", "tasks.md", "queue.md", "filters.md", "people.md"),
+    *("rules.md", "tasks.md", "queue.md", "filters.md", "people.md", "page.md"),
 )
 """Pages that are typed on one cluster. In this order, no page leaves anything that hinders a later one."""
 TRIAL: Final = ("Install", "A first message")
