@@ -10,6 +10,7 @@ from smtpraft.cluster.base.entry_format import COMMAND_HEADER_BYTES
 from smtpraft.cluster.commands import lane
 from smtpraft.config import RuleSettings
 from smtpraft.features import Feature
+from smtpraft.smtp.handler import MailHandler
 from smtpraft.spool import commands
 from smtpraft.spool.types import HeaderSummary
 
@@ -76,3 +77,11 @@ async def test_nothing_new_is_written_below_its_level() -> None:
     settings = {"level": Feature.AUTHORS - 1, "record_subjects": True}
     assert type(await accepted(STRANGER, HEADER + KEY, **settings)) is commands.FullAcceptHeader
     assert type(await accepted(TRUSTED, HEADER + KEY, **settings)) is commands.KeyedAcceptHeader
+
+
+@pytest.mark.parametrize("author", [b"x@y", b'"Doe, Jane" <x@y>', b"=?utf-8?q?Zo=C3=AB?=\r\n <x@y>"])
+async def test_the_front_reads_a_usual_author_without_python(author: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(MailHandler, "summary_for")
+    header = await accepted(STRANGER, b"From: %b\r\n" % author)
+    assert isinstance(header, commands.SummaryAcceptHeader)
+    assert header.summary == HeaderSummary("x@y")
