@@ -49,6 +49,7 @@ _DONE: Final = {
 }
 _TEXT_FILTERS: Final = ("message_id", "sender", "recipient", "domain", "user", "client", "state")
 _SUMMARY: Final = {"header_from": "From", "key": "Key", "subject": "Subject"}
+_CELL_CHARS_MAX: Final = 50  # of those fields in a table: one long subject would widen every row
 _TIME_FILTERS: Final = ("since", "until")
 _PROBE: Final = {"limit": "1", "recipients": "0"}  # of the list, whose answer has `time` after release 0.2.0
 _DETAILS: Final = {"details": "1"}
@@ -110,7 +111,7 @@ def summary_lines(message: Mapping[str, object]) -> list[str]:
 
 
 def mailq(client: ApiClient, arguments: Namespace) -> int:
-    """Print the whole queue in the format of `postqueue -p`, without `summary_lines`: other programs parse it."""
+    """Print the whole queue in the format of `postqueue -p`, without `summary_lines`."""
     _print_messages(client.queue(), arguments, is_filtered=False)
     return Exit.OK
 
@@ -163,7 +164,7 @@ def _print_table(messages: Iterable[Json]) -> None:
             message["attempts"],
             _when(message["next_attempt"]),
             message["last_reply"] or "",
-            *(message.get(name) or "" for name in _SUMMARY),
+            *(_cut(str(message.get(name) or "")) for name in _SUMMARY),
         )
         for message in messages
     ]
@@ -171,6 +172,10 @@ def _print_table(messages: Iterable[Json]) -> None:
     headers = (*always, *map(str.upper, _SUMMARY.values()))
     shown = [at < len(always) or any(row[at] for row in rows) for at in range(len(headers))]
     print_rows([*compress(headers, shown)], [[*compress(row, shown)] for row in rows], "table")
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= _CELL_CHARS_MAX else f"{text[: _CELL_CHARS_MAX - 1]}…"
 
 
 def _print_postqueue(messages: Iterable[Json], if_none: str) -> None:
@@ -194,7 +199,7 @@ def _print_postqueue(messages: Iterable[Json], if_none: str) -> None:
             if recipient["last_reply"]:
                 print(f"{'(' + printable(str(recipient['last_reply'])) + ')':>{len(_HEADER)}}")
             print(f"{'':43} {printable(str(recipient['address']))}")
-        for line in summary_lines(message):  # scripts for `postqueue -p` skip lines in parentheses
+        for line in summary_lines(message) if sys.stdout.isatty() else ():  # a script would take them for replies
             print(f"{'':43} ({line})")
         print()
     if count:

@@ -193,7 +193,7 @@ class SearchHandlers(Handlers):
             wanted = replace(conditions, key=as_key)
             found = await self._search.search(wanted, query.limit, below)
         if doubt and not (found.results or found.following or query.after):
-            raise ApiError(400, f"no mail has this Message-ID, and as anything else the text {doubt}")
+            raise ApiError(400, f"no mail has this Message-ID or key, and as anything else the text {doubt}")
         sees_subjects = caller_of(request).sees_subjects
         pieces = await asyncio.to_thread(_encode, found, wanted, filters.conditions(), queue.to_wall_ms, sees_subjects)
         return await stream(request, pieces, JSON)

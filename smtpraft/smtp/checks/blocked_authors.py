@@ -1,6 +1,7 @@
 """The check that refuses a stranger's message if the list `block:from` has an address of its `From:` field.
 
-The addresses are those of `authors_of`. A field that is missing or unclear passes, and so does an oversized header.
+The addresses are those of `authors_of`, or else the one that the history shows: an operator blocks what `trace` has
+printed. A field without either passes, and so does an oversized header.
 
 It is not a rule of the table: a rule on the header would cost all mail time, and would refuse large headers.
 
@@ -20,6 +21,7 @@ from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import section_of
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict
 from smtpraft.smtp.fastpath_limits import FastPathLimits
+from smtpraft.smtp.header_summary import summary_of
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client, Transaction
@@ -81,6 +83,7 @@ def _is_unlisted(lists: ListIndex, delimiters: str, client: Client, content: lis
         return True
     try:
         authors = authors_of(section)
-    except UnclearAuthor:
-        return True
+    except UnclearAuthor:  # such as `Sale :) <ads@example.org>`
+        shown = summary_of(section, with_key=False, with_subject=False).header_from
+        authors = (shown,) if shown else ()
     return not any(BLOCK_FROM in lists.of_address(author, delimiters) for author in authors)

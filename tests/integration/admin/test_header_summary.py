@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import smtplib
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -159,6 +160,8 @@ async def test_the_commands_show_and_find_them(
 
         for wanted in ((message,), ("billing@example.com",), ("2026-0042",), ("--idempotency-key", "2026-0042")):
             assert "\nFrom: Billing@example.com\nKey: 2026-0042\nSubject: Grüße\n" in await printed("trace", *wanted)
+        assert "(From:" not in await printed("queue", "list")
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
         lines = [line.strip() for line in (await printed("queue", "list")).splitlines()]
         assert lines[3:7] == ["ann@example.net", "(From: Billing@example.com)", "(Key: 2026-0042)", "(Subject: Grüße)"]
         assert summary(json.loads(await printed("queue", "list", "-j"))) == SHOWN

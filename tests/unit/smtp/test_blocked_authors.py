@@ -81,6 +81,7 @@ async def test_the_history_names_the_list_as_a_rule() -> None:
         (b"From: joe@far.example, joe@spam.example", True),
         (b"From: joe@far.example\r\n , joe@spam.example", True),
         (b"From: ads@shop.example <joe@far.example>", True),
+        (b"From: Shop; Sale :) <ads@shop.example>", True),
         (b"From: joe@far.example", False),
         (b"From: joe@a.spam.example\r\nReply-To: ads@shop.example", False),
         (b"Subject: forwarded\r\n\r\nFrom: ads@shop.example", False),
@@ -113,7 +114,9 @@ def test_the_shortcut_for_plain_fields_agrees_with_the_parser(value: bytes) -> N
     try:
         is_listed = "ads@shop.example" in authors_of(section_of(content))
     except UnclearAuthor:
-        is_listed = False
+        is_listed = (
+            summary_of(section_of(content), with_key=False, with_subject=False).header_from == "ads@shop.example"
+        )
     assert _is_unlisted(LISTED, "+", None, content) != is_listed
 
 
