@@ -104,8 +104,8 @@ class Rebuild:
         self._is_installing = False
         self._voters = ConfState()  # according to the state that was set aside
         self._patience_s = SILENT_S
-        self._progress = (0, 0)
-        self._promised_at: dict[NodeId, float] = {}  # when each member first became the source, since the last progress
+        self._progress, self._checked_at = (0, 0), 0.0
+        self._waited_s: dict[NodeId, float] = {}  # how long each member has been the source, since the last progress
         self._silent_at: dict[NodeId, float] = {}  # when each member was last passed over as a source
         self.record = RebuildRecord()
         with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
@@ -290,10 +290,13 @@ class Rebuild:
         A change of the source is no progress: members with bad links lead in turn, and each promises anew.
         """
         progress = host.snapshots.receiver.received_bytes, host.durable_index if self._received else 0
+        passed_s, self._checked_at = host.now() - self._checked_at, host.now()
         if progress != self._progress:
-            self._progress, self._promised_at = progress, {}
-        if self._source and host.now() - self._promised_at.setdefault(self._source, host.now()) > self._patience_s:
-            del self._promised_at[self._source]
+            self._progress, self._waited_s = progress, {}
+        elif self._source:
+            self._waited_s[self._source] = self._waited_s.get(self._source, 0.0) + passed_s
+        if self._waited_s.get(self._source, 0.0) > self._patience_s:
+            del self._waited_s[self._source]
             self._silent_at[self._source] = host.now()
             self._source, self._received = NO_NODE, None
 
