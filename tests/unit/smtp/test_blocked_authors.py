@@ -18,6 +18,7 @@ from smtpraft.protocols.mail.header import section_of
 from smtpraft.smtp import Services
 from smtpraft.smtp.checks.blocked_authors import BLOCKED, HEADER_BYTES_MAX, BlockedAuthors, _is_unlisted
 from smtpraft.smtp.fastpath_limits import FastPathLimits
+from smtpraft.smtp.header_summary import summary_of
 from smtpraft.spool.history.refusals import RefusedMail
 from tests.rig.parts.session import SessionClient, codes
 
@@ -114,9 +115,8 @@ def test_the_shortcut_for_plain_fields_agrees_with_the_parser(value: bytes) -> N
     try:
         is_listed = "ads@shop.example" in authors_of(section_of(content))
     except UnclearAuthor:
-        is_listed = (
-            summary_of(section_of(content), with_key=False, with_subject=False).header_from == "ads@shop.example"
-        )
+        shown = summary_of(section_of(content), with_key=False, with_subject=False)
+        is_listed = shown.header_from == "ads@shop.example"
     assert _is_unlisted(LISTED, "+", None, content) != is_listed
 
 
