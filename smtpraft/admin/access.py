@@ -150,7 +150,7 @@ class Access:
         where = "the token that `smtpraft secret new-token` made last" if self._stored_hash() else f"see {where}"
         text = f"a bearer token or a client certificate is needed: {where}"
         if looks_named(_bearer_token(request)):
-            text = "this token is revoked or wrong: `smtpraft token add` makes a new one"
+            text = "this token is revoked or wrong"
         return ApiError(401, text, headers={"WWW-Authenticate": 'Bearer realm="smtpraft"'})  # RFC 6750 §3
 
     def _by_shared_token(self, given: bytes) -> AccessRole:

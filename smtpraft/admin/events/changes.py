@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import socket
 import struct
-from collections.abc import Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
 from aiohttp import web
@@ -14,14 +15,18 @@ from msgspec.structs import asdict
 
 from smtpraft.admin.access import is_local, names_of
 from smtpraft.admin.caller import caller_of
-from smtpraft.admin.people.imports import DeletedImportedView, ImportedRowsView
+from smtpraft.admin.people.imports import DeletedImportedView, ImportedRowsView, ImportRowsRequest, SourceRequest
+from smtpraft.admin.people.lists import ChangedListView
+from smtpraft.admin.queue import QueueChangeRequest, QueueChangeView
 from smtpraft.admin.troubles.condition import abridged
+from smtpraft.spool.types import parse_message_id
 
 TEXT_BYTES_MAX: Final = 1600
 LIST_BYTES_MAX: Final = 1400  # a hundred queue ids
-FIELD_BYTES_MAX: Final = 320
+FIELD_BYTES_MAX: Final = 512  # an entry of a list
+_NAME_BYTES_MAX: Final = 160
 
-_WHICH: Final = "[: {ids}][: {filter}][: {all}]"
+_WHICH: Final = "[: {ids}][, out of {among}][: {filter}][: {all}]"
 _REVISION: Final = "[, as revision {answer.revision}][: {answer.changed}]"
 TEXTS: Final = {
     "POST /v1/queue/hold": "{messages} held" + _WHICH,
@@ -46,8 +51,9 @@ TEXTS: Final = {
     "POST /v1/bans/delete": "Ban of {network} lifted",
     "POST /v1/lists/add": "Added to the list {name}: [{entries}|nothing]",
     "POST /v1/lists/delete": "Deleted from the list {name}: [{entries}|the whole list]",
-    "POST /v1/imports/put": "Import of {table} from {source}",
-    "POST /v1/imports/delete": "Import of {table} from {source}",
+    "POST /v1/imports/put": "Import of {table} from {source}[: {imported}]",
+    "POST /v1/imports/delete": "Deleted by an import of {table} from {source}[: {imported}]",
+    "POST /v1/imports/finish": "Import of {table} from {source}",
     "POST /v1/members/add": "Members added: {members}",
     "POST /v1/members/promote": "{node} promoted",
     "POST /v1/members/rebuild": "Rebuild of the database of {node} requested",
@@ -86,18 +92,20 @@ TEXTS: Final = {
     "GET /v1/queue/{id}/headers": "Header of the message {id} read",
     "GET /v1/snapshot": "Snapshot with all queued mail downloaded",
     "GET /v1/secrets/export": "Keys and passwords exported",
-    "GET /v1/backup/bundle": "The cluster's secret and a node's files downloaded",
+    "GET /v1/backup/bundle": "Settings and secret read for a backup",
 }
 """By route. `{name}` is a field of the request or its path, and `{answer.name}` one of the answer. `[a|b]` is `a` if
-its field has a value, and otherwise `b`. `{messages}` is the number of the changed messages."""
+its field has a value, and otherwise `b`. `_objects` adds a few fields."""
 
 NOT_RECORDED: Final = frozenset(
-    f"POST /v1/{path}" for path in ("kv/{key:(?s:.+)}", "explain", "aliases/domains", "imports/finish", "backup/run")
+    f"POST /v1/{path}" for path in ("kv/{key:(?s:.+)}", "explain", "aliases/domains", "backup/run")
 )
-"""The map belongs to programs. The others are questions, or end what is already recorded."""
+"""The map belongs to programs. The others are questions, or a report."""
 
 FIELD: Final = re.compile(r"\{([\w.]+)\}")
 _CHOICE: Final = re.compile(r"\[([^]|]*)\|?([^]]*)\]")
+_PASSWORD: Final = re.compile(r"://[^/@]*+@")  # in a URL that the handler has yet to refuse
+_WRITTEN: Final = ("added", "changed")
 _CREDENTIALS: Final = struct.Struct("iII")  # unix(7): pid, uid, gid
 
 
@@ -108,8 +116,7 @@ def describe_change(route: str, parameters: Mapping[str, str], body: Struct | No
         return ""
     if isinstance(answer, Struct):
         fields |= {f"answer.{name}": value for name, value in asdict(answer).items()}
-    count = fields.get("answer.changed")
-    fields["messages"] = "Messages" if count is None else "1 message" if count == 1 else f"{count} messages"
+    fields |= _objects(body, answer)
 
     def choose(choice: re.Match[str]) -> str:
         return choice[1] if all(fields.get(name) for name in FIELD.findall(choice[1])) else choice[2]
@@ -118,13 +125,45 @@ def describe_change(route: str, parameters: Mapping[str, str], body: Struct | No
     return abridged(text, TEXT_BYTES_MAX)
 
 
+def _objects(body: Struct | None, answer: object) -> dict[str, object]:
+    """Return what a request is about, in canonical form: padding and invalid ids must not crowd out the real ones."""
+    match body, answer:
+        case QueueChangeRequest(ids=given), QueueChangeView(changed=count, unknown=unknown):
+            ids = _queue_ids(given or (), set(unknown))
+            messages = "1 message" if count == 1 else f"{count} messages"
+            return {"messages": messages, "ids": None, "ids" if count == len(ids) else "among": ids}
+        case QueueChangeRequest(ids=given), _:
+            return {"messages": "Messages", "ids": _queue_ids(given or (), ())}
+        case _, ChangedListView(entries=entries):
+            return {"entries": entries}
+        case SourceRequest(table=table), _ if table.startswith("list:"):
+            return {}  # a list may have a hundred thousand entries, and they would push out all other records
+        case ImportRowsRequest(rows=rows), ImportedRowsView(rows=results):
+            return {"imported": [row.name for row, done in zip(rows, results, strict=True) if done.effect in _WRITTEN]}
+        case _, DeletedImportedView(names=names):
+            return {"imported": names}
+    return {}
+
+
+def _queue_ids(given: Iterable[str], unknown: Container[str]) -> list[str]:
+    ids = []
+    for text in given:
+        with contextlib.suppress(ValueError):
+            if text not in unknown:
+                ids.append(parse_message_id(text))
+    return list(dict.fromkeys(ids))
+
+
 def has_changed(answer: object) -> bool:
     """False if an answer says that nothing was changed."""
     if isinstance(answer, ImportedRowsView):
-        return any(row.effect in ("added", "changed") for row in answer.rows)
+        return any(row.effect in _WRITTEN for row in answer.rows)
     if isinstance(answer, DeletedImportedView):
         return bool(answer.names)
-    return getattr(answer, "changed", None) != 0 and not getattr(answer, "unchanged", False)
+    is_void = any(
+        getattr(answer, name, None) == 0 for name in ("changed", "was_waiting", "was_disabled", "is_new_list")
+    )
+    return not (is_void or getattr(answer, "unchanged", False))
 
 
 def _quoted(name: str, value: object) -> str:
@@ -133,7 +172,7 @@ def _quoted(name: str, value: object) -> str:
     if isinstance(value, dict):
         value = [f"{name} {each}" for name, each in value.items()]
     if not isinstance(value, list | tuple):
-        return name if value is True else abridged(str(value), FIELD_BYTES_MAX)
+        return name if value is True else abridged(_PASSWORD.sub("://", str(value)), FIELD_BYTES_MAX)
     shown, size_bytes = list[str](), 0
     for item in value:
         text = _quoted(name, item)
@@ -155,4 +194,4 @@ def author_of(request: web.Request) -> str:
         _, uid, _ = _CREDENTIALS.unpack(own.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
         return f"user {uid}" if uid else "root"
     name = min(names_of(transport.get_extra_info("peercert") or {}), default="an operator")
-    return f"{abridged(name, FIELD_BYTES_MAX // 2)} at {request.remote}"
+    return f"{abridged(name, _NAME_BYTES_MAX)} at {request.remote}"

@@ -40,9 +40,10 @@ log = logging.getLogger("smtpraft.admin.changes")
 NAMED_WAIT_S: Final = 3.0  # for the first write of a named token: longer than an election
 WAIT_S: Final = 0.4  # for any other write, which may still commit afterwards
 READ_S: Final = 1.0  # for a majority to confirm the list
-RUN_S: Final = 60.0  # within this time, the same change by the same author is only counted: an import has many requests
+RUN_S: Final = 60.0  # within this time, the further requests of a list's import are only counted
 DONE: Final = "done"
 UNKNOWN: Final = "unknown"
+_IMPORTS: Final = ("POST /v1/imports/put", "POST /v1/imports/delete", "POST /v1/imports/finish")
 _NOT_RECORDED: Final = (
     "nothing was done: this node cannot write the record of changes without a majority and free disk space. "
     "Try another node; the Unix socket and the admin token work without the record"
@@ -127,11 +128,10 @@ class ChangeRecord(Handlers):
         route = f"{request.method} {endpoint.path}"
         if not (text := describe_change(route, request.match_info, body)):
             return None
-        change, earlier = StoredChange(time.time(), self._node_id, author_of(request), text), self._last
-        if earlier and (earlier.author, earlier.text) == (change.author, text) and change.time - earlier.time < RUN_S:
+        change = StoredChange(time.time(), self._node_id, author_of(request), text)
+        earlier = self._last if route in _IMPORTS and _continues(self._last, change) else None
+        if earlier is not None:
             change = replace(earlier, result=UNKNOWN, count=earlier.count + 1)
-        else:
-            earlier = None
         log.info("change asked for author=%r text=%r", change.author, text)
         recording = Recording(route, dict(request.match_info), body, change, earlier)
         if not caller_of(request).name:
@@ -150,6 +150,7 @@ class ChangeRecord(Handlers):
             return
         text = describe_change(recording.route, recording.parameters, recording.body, answer)
         self._last = change = replace(recording.change, text=text, result=DONE)
+        log.info("change made author=%r text=%r", change.author, text)
         if not await self._save_if_quick(change.key, change):
             self._activity.keep_change(change.view())
 
@@ -157,10 +158,11 @@ class ChangeRecord(Handlers):
         """Record the end of a request that has raised `error`. Only a refusal is certain to have changed nothing."""
         if isinstance(error, MessageNotFound) or (isinstance(error, ApiError) and error.is_refusal):
             await self._take_back(recording)
-        elif not recording.is_saved:
+        elif not recording.is_saved and self._records.level >= Feature.CHANGES:  # 0.5.0 would list it as done
             self._activity.keep_change(recording.change.view())
 
     async def _take_back(self, recording: Recording) -> None:
+        log.info("nothing changed author=%r text=%r", recording.change.author, recording.change.text)
         await self._save_if_quick(recording.change.key, recording.earlier)
 
     async def _save_if_quick(self, key: str, change: StoredChange | None) -> bool:
@@ -186,6 +188,12 @@ class Recording(Struct):
     earlier: StoredChange | None
     """The record as it was, if the request is counted in an existing one."""
     is_saved: bool = False
+
+
+def _continues(last: StoredChange | None, change: StoredChange) -> bool:
+    if last is None:
+        return False
+    return (last.author, last.text) == (change.author, change.text) and change.time - last.time < RUN_S
 
 
 def _key(at: float, node: str) -> str:

@@ -126,6 +126,8 @@ class DeletedImportedView(ChangeView):
 class FinishedImportView(ChangeView):
     """A warning names the members that have not confirmed the import."""
 
+    is_new_list: Annotated[bool, doc("True if rules could not use this list before.")]
+
 
 class ImportHandlers(Handlers):
     """Writes and deletes the records of a source."""
@@ -208,10 +210,12 @@ class ImportHandlers(Handlers):
     @post("/v1/imports/finish", errors=(409,), timeout_s=ALL_NODES_S)
     async def finish_import(self, body: SourceRequest) -> FinishedImportView:
         """Wait until all members have applied an import's changes, and let rules use a list that is new."""
+        is_new_list = False
         if body.table.startswith("list:"):
+            is_new_list = not self._lists.index.exists(name := body.table.removeprefix("list:"))
             with api_errors():
-                await self._lists.add(body.table.removeprefix("list:"), [])
-        return FinishedImportView(warnings=unconfirmed(await self._catch_up_all()) or UNSET)
+                await self._lists.add(name, [])
+        return FinishedImportView(is_new_list, warnings=unconfirmed(await self._catch_up_all()) or UNSET)
 
     async def _is_supported(self) -> bool:
         try:

@@ -29,6 +29,7 @@ from smtpraft.spool.records import BATCH_RECORDS_MAX
 log = logging.getLogger("smtpraft.admin.people")
 
 EXPIRE_S_MAX: Final = 3650 * 86_400
+HELPDESK_BYTES_MAX: Final = 1000  # of the entries in one request, so that its record names each
 BLOCKING: Final = (BLOCK, BLOCK_FROM)
 
 ListName = Annotated[str, Meta(examples=["block"]), FieldRule("send $name, the name of a list", after=check_name)]
@@ -204,11 +205,13 @@ def _limit_helpdesk(request: web.Request, name: str, entries: Sequence[str], *, 
     if name not in BLOCKING:
         raise ApiError(403, f"the role helpdesk may use only the lists {BLOCK} and {BLOCK_FROM}")
     try:
-        is_wide = is_whole or any("@" not in canonical_entry(entry) for entry in entries)
+        canonical = [canonical_entry(entry) for entry in entries]
     except ValueError as error:
         raise ApiError(400, str(error)) from None
-    if is_wide:
+    if is_whole or any("@" not in entry for entry in canonical):
         raise ApiError(403, "the role helpdesk may block and unblock only single addresses, and @domain")
+    if len(", ".join(canonical).encode()) > HELPDESK_BYTES_MAX:
+        raise ApiError(403, f"the role helpdesk may send {HELPDESK_BYTES_MAX} bytes of entries at once: send fewer")
 
 
 def unconfirmed(nodes: Sequence[str]) -> list[str]:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.admin.destinations import DestinationRequest
 from smtpraft.admin.events.changes import FIELD, NOT_RECORDED, TEXT_BYTES_MAX, TEXTS, describe_change
 from smtpraft.admin.openapi import all_handlers
 from smtpraft.admin.people.lists import AddToListRequest
@@ -17,6 +18,7 @@ from smtpraft.features import Feature
 from smtpraft.spool import records
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
+from smtpraft.spool.types import message_id
 from tests.rig.cluster.daemon import ask
 
 from .staff import site
@@ -36,19 +38,25 @@ def test_each_post_has_a_text_or_is_known_to_need_none() -> None:
 @pytest.mark.parametrize("route", TEXTS)
 def test_a_text_quotes_fields_of_its_route_and_no_secret(route: str) -> None:
     endpoint = ENDPOINTS[route]
-    for name in set(FIELD.findall(TEXTS[route])) - {"messages", *endpoint.parameters}:
+    for name in set(FIELD.findall(TEXTS[route])) - {"messages", "among", "imported", *endpoint.parameters}:
         kind = endpoint.types["return" if name.startswith("answer.") else "body"]
         assert name.removeprefix("answer.") in kind.__struct_fields__
         assert name.removeprefix("answer.") not in ("password", "hash", "secret", "pem", "token", "text", "invitation")
 
 
 def test_a_text_names_its_objects_within_a_limit() -> None:
-    release, ids = "POST /v1/queue/release", [f"{number:012}" for number in range(101)]
+    release, ids = "POST /v1/queue/release", [message_id(index) for index in range(1, 102)]
     assert describe_change(release, {}, QueueChangeRequest(ids[:100])) == f"Messages released: {', '.join(ids[:100])}"
     assert describe_change(release, {}, QueueChangeRequest(ids)).endswith(f"{ids[99]} and 1 more")
     assert describe_change(release, {}, QueueChangeRequest(all=True), QueueChangeView("", 2, [])) == (
         "2 messages released: all"
     )
+    padded = QueueChangeRequest([*["x" * 300] * 5, *ids[:3]])
+    assert describe_change(release, {}, padded, QueueChangeView("", 1, ["x" * 300, ids[0]])) == (
+        f"1 message released, out of {ids[1]}, {ids[2]}"
+    )
+    with_password = DestinationRequest("smtp://me:secret@relay.example")
+    assert "secret" not in describe_change("POST /v1/destinations/suspend", {}, with_password)
     by_filter = QueueChangeRequest(filter=FilterView(sender="@example.org"))
     assert describe_change(release, {}, by_filter) == "Messages released: sender @example.org"
     text = describe_change(
@@ -83,6 +91,8 @@ async def test_a_request_that_changes_and_shows_nothing_leaves_no_record(tmp_pat
             ("/v1/imports/put", rows, 200),
             ("/v1/imports/put", rows, 200),
             ("/v1/imports/delete", {"table": "aliases", "source": "ldap", "names": ["x@example.org"]}, 200),
+            ("/v1/imports/finish", {"table": "list:block", "source": "ldap"}, 200),
+            ("/v1/restore/finish", {}, 200),
             ("/v1/queue/hold", {"all": True}, 200),
             ("/v1/queue/delete", {"all": True, "dry_run": True}, 200),
             ("/v1/kv/key", {"value": "blue"}, 200),
@@ -91,18 +101,28 @@ async def test_a_request_that_changes_and_shows_nothing_leaves_no_record(tmp_pat
         ):
             assert (await it.ask(path, body))[0] == status, path
         (only,) = (await it.ask("/v1/changes"))[1]["events"]
-        assert (only["text"], only["count"], only["result"]) == ("Import of aliases from ldap", 1, "done")
+        assert (only["text"], only["count"], only["result"]) == (
+            "Import of aliases from ldap: a@example.org",
+            1,
+            "done",
+        )
 
 
-async def test_a_run_is_one_record_and_the_oldest_makes_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_import_of_a_list_is_one_record_and_the_oldest_makes_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(records, "RECORDS_MAX", 3)
+    source = {"table": "list:spam", "source": "feed"}
     async with site(tmp_path) as it:
-        for name in "abcddd":
+        for name in "abb":
             await it.ask("/v1/aliases/put", ALIAS | {"name": f"{name}@example.org"})
+        for name in "xy":
+            await it.ask("/v1/imports/put", source | {"rows": [{"name": f"{name}@example.net"}]})
+        await it.ask("/v1/imports/finish", source)
         _, first = await it.ask("/v1/changes?limit=2")
         _, second = await it.ask(f"/v1/changes?limit=2&after={first['next']}")
-        found = [(each["text"][6], each["count"]) for page in (first, second) for each in page["events"]]
-        assert (found, second["next"]) == ([("d", 3), ("c", 1), ("b", 1)], None)
+        found = [(each["text"][:7], each["count"]) for page in (first, second) for each in page["events"]]
+        assert (found, second["next"]) == ([("Import ", 3), ("Alias b", 1), ("Alias b", 1)], None)
 
 
 async def test_a_change_whose_outcome_is_unknown_stays_recorded(

@@ -119,6 +119,7 @@ async def test_helpdesk_blocks_only_addresses_and_domains(tmp_path: Path, name: 
                 ({"name": name, "entries": ["spam@example.net", "example.com"]}, 200),
                 ({"name": name, "entries": ["spam@example.net", "192.0.2.0/24"]}, 403),
                 ({"name": name, "entries": [".example.com"]}, 403),
+                ({"name": name, "entries": [f"{'x' * 40}{n}@example.net" for n in range(30)]}, 403),
                 ({"name": name, "entries": ["no address"]}, 400),
                 ({"name": "allow", "entries": ["spam@example.net"]}, 403),
             ):
