@@ -35,7 +35,7 @@ from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import MessageNotFound
 
-log = logging.getLogger("smtpraft.admin.changes")
+log = logging.getLogger(__name__)
 
 NAMED_WAIT_S: Final = 3.0  # for the first write of a named token: longer than an election
 WAIT_S: Final = 0.4  # for any other write, which may still commit afterwards
