@@ -29,6 +29,7 @@ def test_hadolint_accepts_the_dockerfile(folder: str) -> None:
     assert (done.returncode, done.stdout) == (0, "")
 
 
+@pytest.mark.nodes
 def test_the_manifests_fit_the_schemas_of_kubernetes() -> None:
     files = ("kubernetes/smtpraft.yaml", "kubernetes/domain.yaml")
     done = run(needed("kubernetes-validate", "kubernetes-validate"), "--strict", *files)

@@ -81,6 +81,7 @@ def test_a_leader_with_long_turns_keeps_sending_heartbeats(calm, monkeypatch, tu
     assert sum(beats.counts) - beats_before >= 59
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("leads", [False, True])
 def test_a_node_at_rest_sweeps_seldom_until_something_happens(calm, leads):
     world, leader, (follower, third) = calm()

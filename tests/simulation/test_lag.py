@@ -63,6 +63,7 @@ def begin_read(host, *, with_mail):
     return tasks[0]
 
 
+@pytest.mark.nodes
 def test_a_node_that_copies_a_large_message_answers_each_client_with_250(cluster, monkeypatch):
     monkeypatch.setattr(client, "REPLY_TIMEOUT_US", 600 * S)  # RFC 5321 §4.5.3.2.6
     world, leader, _, far = cluster
@@ -90,6 +91,7 @@ def test_a_client_waits_on_while_one_entry_takes_half_a_minute_to_arrive(cluster
     assert world.poll(60 * S, lambda: message.outcome == "taken")
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("has_restarted", [False, True])
 def test_a_change_behind_a_large_message_is_awaited_under_the_next_leader_too(cluster, has_restarted):
     world, leader, near, far = cluster

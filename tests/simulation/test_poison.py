@@ -15,6 +15,7 @@ def poison_run(seed: int, nodes: int = 3):
     return run_spec(RunSpec(seed, nodes=nodes, seconds=2, only=frozenset({"mail", "poison"})))[1]
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize(
     ("seed", "nodes"), [(2, 3), *(pytest.param(*each, marks=SLOW) for each in [(0, 3), (1, 3), (3, 5)])]
 )

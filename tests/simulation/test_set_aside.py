@@ -245,6 +245,7 @@ def test_every_wait_for_a_snapshot_has_a_way_out(scene, why, states):
     assert not all(map(was_replaced, waiting))
 
 
+@pytest.mark.nodes
 def test_a_minority_keeps_waiting(scene):
     scene = scene(nodes=5)
     scene.stop(*scene.hosts)

@@ -141,6 +141,7 @@ def test_a_transfer_on_slow_disks_reaches_the_node_that_it_names(calm):
         assert host.process.leads
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("late_ms", [0, 60])
 def test_a_pause_of_all_disks_deposes_nobody(calm, late_ms):
     world, leader, followers = calm()
@@ -184,6 +185,7 @@ def test_the_appends_that_still_drain_from_a_deposed_leader_put_off_no_election(
     assert any(host.process.leads for host in followers)
 
 
+@pytest.mark.nodes
 def test_a_deposed_leader_that_alone_can_win_waits_for_the_others_only_once(calm):
     world, leader, (other, lost) = calm()
     world.network.streams.bits_per_s[leader.id] = 100_000

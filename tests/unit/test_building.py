@@ -110,6 +110,7 @@ def test_a_module_is_reused_until_something_changes_that_it_is_made_of(
     assert building.reusable(recipes()) == {name: modules[name] for name in ALL - stale}
 
 
+@pytest.mark.nodes
 def test_the_inputs_of_each_module_include_all_that_cython_finds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(Path(building.__file__).parents[1])
     tree = pytest.importorskip("Cython.Build.Dependencies").create_dependency_tree()

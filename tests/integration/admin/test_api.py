@@ -277,6 +277,7 @@ async def test_queue_list_json_is_one_object_a_line(bench: Bench, capsys: pytest
     assert set(rows[0]) >= {"queue_name", "arrival_time", "message_size", "sender", "owner", "index"}
 
 
+@pytest.mark.nodes
 async def test_queue_commands_report_and_exit_as_postsuper_would(
     bench: Bench, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -82,6 +82,7 @@ async def port(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyte
             writer.transport.abort()
 
 
+@pytest.mark.nodes
 async def test_idle_clients_cannot_block_the_port(port: Port, tmp_path: Path) -> None:
     async with asyncio.timeout(LIMIT_S):
         events = await port.send(b"GET /v1/events HTTP/1.1\r\nHost: x\r\n" + BEARER + b"\r\n")

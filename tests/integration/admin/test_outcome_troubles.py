@@ -92,6 +92,7 @@ async def watched(
         yield Watched(daemon, session)
 
 
+@pytest.mark.nodes
 async def test_a_relay_that_refuses_the_sender_is_named_with_the_option_and_the_release(tmp_path: Path) -> None:
     relay = Sink(lambda stage, _: "554 5.2.252 SendAsDenied" if stage == "dot" else OK)
     async with relay, watched(tmp_path, RouteSettings("*", relay.url)) as node:
@@ -121,6 +122,7 @@ async def test_a_relay_that_refuses_the_sender_is_named_with_the_option_and_the_
         assert (len(relay.received), await node.troubles()) == (5, {})
 
 
+@pytest.mark.nodes
 async def test_a_few_wrong_addresses_are_no_trouble(tmp_path: Path) -> None:
     relay = Sink(lambda stage, said: "550 5.1.1 No such user" if stage == "rcpt" and "wrong" in said else OK)
     async with relay, watched(tmp_path, RouteSettings("*", relay.url)) as node:
@@ -132,6 +134,7 @@ async def test_a_few_wrong_addresses_are_no_trouble(tmp_path: Path) -> None:
         assert await node.troubles() == {}
 
 
+@pytest.mark.nodes
 async def test_failed_bounces_to_forged_senders_are_counted_and_not_critical(tmp_path: Path) -> None:
     relay = Sink(lambda stage, _: "550 5.7.1 Spam" if stage == "dot" else OK)
     async with relay, watched(tmp_path, RouteSettings("*", relay.url), relay_networks=[]) as node:
@@ -147,6 +150,7 @@ async def test_failed_bounces_to_forged_senders_are_counted_and_not_critical(tmp
         } <= set(await node.metrics())
 
 
+@pytest.mark.nodes
 async def test_a_relay_whose_quota_is_used_up_is_not_called_down(tmp_path: Path) -> None:
     relay = Sink(lambda stage, _: "550 5.4.6 Too much mail today" if stage == "dot" else OK)
     async with relay, watched(tmp_path, RouteSettings("*", relay.url, defer_replies=["5.4.6"])) as node:

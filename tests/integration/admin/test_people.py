@@ -24,6 +24,7 @@ PASSWORD: Final = "correct horse battery"
 ANN: Final = "ann@example.org"
 
 
+@pytest.mark.nodes
 async def test_an_invalid_change_gets_its_reason_and_the_right_status(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (_, session):
         status, facts = await ask(session, "/v1/users/add", {"name": " Ann@Example.org", "password": PASSWORD})
@@ -79,6 +80,7 @@ async def test_an_alias_is_replaced_only_if_it_has_the_expected_targets(tmp_path
         assert (await ask(session, "/v1/aliases"))[1]["aliases"] == [sales | {"targets": both}]
 
 
+@pytest.mark.nodes
 async def test_only_operators_see_users_and_nobody_sees_a_secret(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -42,6 +42,7 @@ def up_to(role: AccessRole) -> set[str]:
     return {route for route, each in ENDPOINTS.items() if each.role <= role}
 
 
+@pytest.mark.nodes
 async def test_each_role_reaches_its_routes_and_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A request that passes the guard is stopped before it is parsed, so that no route changes the node."""
 

@@ -57,6 +57,7 @@ async def ask(session: aiohttp.ClientSession, path: str) -> tuple[bytes, Work]:
         sys.settrace(before)
 
 
+@pytest.mark.nodes
 async def test_looking_at_messages_of_many_recipients_takes_little_from_the_loop(tmp_path: Path) -> None:
     """Less than a line, and less than a character of JSON, for each recipient of one message."""
     envelope = Envelope("news@x.example", tuple(f"someone{number}@y.example" for number in range(RECIPIENTS)))

@@ -129,6 +129,7 @@ async def state(session: aiohttp.ClientSession) -> dict[str, object]:
     return found | {name: status[name] for name in ("last_index", "term", "leader_id", "voters")}
 
 
+@pytest.mark.nodes
 async def test_no_route_and_no_command_accepts_unknown_arguments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -192,6 +193,7 @@ def test_the_last_value_counts_where_nothing_is_changed() -> None:
     assert PARSER.parse_args(["member", "list", "--endpoints", "1", "--endpoints", "2"]).endpoints == "2"
 
 
+@pytest.mark.nodes
 async def test_every_command_exits_with_78_if_its_token_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

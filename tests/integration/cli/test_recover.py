@@ -16,6 +16,7 @@ from tests.rig.cluster.daemon import daemon, endpoint
 from tests.rig.waiting import LIMIT_S
 
 
+@pytest.mark.nodes
 async def test_a_failed_restore_leaves_nothing_and_can_be_repeated(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -78,6 +79,7 @@ async def test_a_restore_keeps_the_certificate_and_refuses_an_old_history(
     assert (home / "acme/tls.key").read_text() == "kept"
 
 
+@pytest.mark.nodes
 async def test_a_backup_has_all_that_was_acknowledged(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (node, _):
         for _ in range(20):

@@ -21,6 +21,7 @@ from tests.rig.smtp_client import send
 from tests.rig.waiting import LIMIT_S, until
 
 
+@pytest.mark.nodes
 async def test_a_message_is_found_followed_and_reported_without_secrets(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +71,7 @@ async def test_a_message_is_found_followed_and_reported_without_secrets(
         assert "already exists" in errors
 
 
+@pytest.mark.nodes
 async def test_checks_exit_as_monitoring_expects(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async with daemon(tmp_path) as (node, _):
         at = ("--endpoints", endpoint(node))
@@ -108,6 +110,7 @@ async def test_checks_exit_as_monitoring_expects(tmp_path: Path, capsys: pytest.
     assert status == Exit.UNAVAILABLE
 
 
+@pytest.mark.nodes
 async def test_every_command_that_asks_a_node_heeds_the_options_that_all_share(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

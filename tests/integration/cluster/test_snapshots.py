@@ -171,6 +171,7 @@ async def test_two_members_share_one_copy_and_it_is_removed(
         await cluster.close()
 
 
+@pytest.mark.nodes
 async def test_a_copy_from_before_a_member_was_added_is_not_sent_to_it(cluster: Cluster, absent: set[NodeId]) -> None:
     """It could not restore from it, and would be sent the same one for ever."""
     await left_behind(cluster, N3, absent)
@@ -184,6 +185,7 @@ async def test_a_copy_from_before_a_member_was_added_is_not_sent_to_it(cluster: 
     await until(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
 
 
+@pytest.mark.nodes
 async def test_proposals_from_before_a_snapshot_install_have_an_unknown_outcome(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, absent: set[NodeId]
 ) -> None:

@@ -141,6 +141,7 @@ async def test_on_an_ordinary_day_good_mail_leaves_at_once_and_alarms_are_rare(p
     assert seen.critical_s <= critical_s
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize(("event", "volume", "bounds"), cases(BAD))
 async def test_on_a_bad_day_mail_waits_and_status_says_so(play, event, volume, bounds):
     returned, named_s = bounds

@@ -292,6 +292,7 @@ async def submit(port: int, letter: Letter, message_id: str) -> str:
     return re.findall(r"queued as (\w+)", reply)[0]
 
 
+@pytest.mark.nodes
 @seeds(range(40), short=4)
 async def test_each_recipient_ends_as_promised_and_nobody_gets_the_mail_of_others(tmp_path: Path, seed: int) -> None:
     site = Site(seed)

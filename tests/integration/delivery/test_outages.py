@@ -162,6 +162,7 @@ async def test_big_messages_share_a_bounded_memory(rig: DeliveryRig) -> None:
         assert sink.received[0].content == b"".join(body)
 
 
+@pytest.mark.nodes
 async def test_large_messages_that_hang_at_one_destination_leave_memory_for_another(rig: DeliveryRig) -> None:
     body = [b"Subject: x\r\n\r\n", *[b"y" * 998 + b"\r\n"] * 10_000]
     async with (

@@ -210,6 +210,7 @@ async def test_the_dot_waits_for_a_majority(rig: DeliveryRig, comes_back: bool) 
         assert len(sink.sessions) == (1 if comes_back else 2)
 
 
+@pytest.mark.nodes
 async def test_a_lease_lost_just_before_the_dot_withholds_the_dot(rig: DeliveryRig) -> None:
     def rule(stage: str, said: str) -> str:
         if stage == "text" and not rig.queue.outcomes and len(sink.sessions) == 1:

@@ -115,6 +115,7 @@ def lead_domains(three: Three, sink: Sink, **changes: Any) -> None:
         delivery._queues._domains._internet = replace(internet, open_session=three.open_session, **changes)
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("has_worker", [False, True])
 @pytest.mark.parametrize("after_s", [0.0, 30.0])
 @pytest.mark.parametrize("lmtp", [False, True])
@@ -225,6 +226,7 @@ async def test_domains_do_not_wait_for_a_slot_that_a_dead_session_holds(three: T
         await sink.wait_received(10, 20)
 
 
+@pytest.mark.nodes
 async def test_a_busy_site_is_no_lost_way_and_its_only_slot_is_not_kept_for_ended_probes(three: Three) -> None:
     """After a short fault of the resolver, a hundred domains and their probes want one connection."""
 
@@ -317,6 +319,7 @@ async def test_a_destination_that_comes_back_for_all_moves_nothing(three: Three)
         assert (three.moved, three.connects[OTHER]) == (0, 1)
 
 
+@pytest.mark.nodes
 @sizes("count", short=100, long=3000)
 async def test_dead_destinations_at_most_double_the_attempts_and_add_no_entry(tmp_path: Path, count: int) -> None:
     async def counts(level: int) -> tuple[int, int]:

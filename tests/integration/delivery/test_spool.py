@@ -190,6 +190,7 @@ async def test_an_operator_holds_releases_flushes_and_deletes(rig: DeliveryRig) 
         assert [r.content for r in sink.received] == [b"Subject: 1\r\n\r\n"]
 
 
+@pytest.mark.nodes
 @pytest.mark.virtual_time
 async def test_a_dead_nodes_queue_is_taken_over_and_a_live_nodes_is_given_up(rig: DeliveryRig) -> None:
     rig.bench.up(A)

@@ -122,6 +122,7 @@ async def test_large_messages_are_all_taken_and_small_ones_pass_by(tmp_path: Pat
             assert peak_mib(node) - before_mib < 128 + 50 + OTHER_MEMORY_MIB
 
 
+@pytest.mark.nodes
 async def test_small_messages_finish_while_large_ones_wait_for_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

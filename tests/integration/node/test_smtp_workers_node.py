@@ -365,6 +365,7 @@ async def test_a_worker_that_ends_while_it_is_not_read_from_is_started_again(sta
     again.die()
 
 
+@pytest.mark.nodes
 async def test_the_node_takes_the_mail_itself_if_no_worker_can_be_started(
     stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -440,6 +441,7 @@ async def test_the_start_fails_if_each_worker_is_killed(stage_of: Callable[..., 
         await starting
 
 
+@pytest.mark.nodes
 async def test_an_address_is_bound_for_all_workers_or_for_none(stage_of: Callable[..., Stage]) -> None:
     """Not even with SO_REUSEPORT of its own user."""
     with socket.socket() as other:
@@ -453,6 +455,7 @@ async def test_an_address_is_bound_for_all_workers_or_for_none(stage_of: Callabl
     assert stage.workers.view() == []
 
 
+@pytest.mark.nodes
 async def test_two_nodes_that_start_together_do_not_share_an_address() -> None:
     """The second finds it taken before any worker of the first is there."""
     first = await open_listeners(["127.0.0.1:0"], 2)

@@ -70,6 +70,7 @@ def is_gone(pid: int) -> bool:
     return not Path(f"/proc/{pid}").exists()
 
 
+@pytest.mark.nodes
 async def test_the_result_of_the_filters_is_what_is_committed(
     start: StartServer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -183,6 +184,7 @@ async def test_a_message_that_grows_beyond_the_memory_budget_is_deferred(start: 
     assert (await send(client, "rewrite", b"old\r\n" * 70_000)).startswith(b"552 5.3.4 ")
 
 
+@pytest.mark.nodes
 async def test_a_failure_costs_only_its_own_message(start: StartServer, caplog: pytest.LogCaptureFixture) -> None:
     """The other session is in the middle of a transaction, which the next process is told again."""
     server = await start(handlers=[FAULTY, STAMP])
@@ -253,6 +255,7 @@ async def test_nothing_is_committed_for_a_client_that_left_while_it_was_filtered
     assert "the client left" in caplog.text
 
 
+@pytest.mark.nodes
 async def test_a_reload_gives_new_sessions_the_edited_handler(start: StartServer, tmp_path: Path) -> None:
     file = tmp_path / "email.py"
     file.write_text(HANDLERS.read_text())
@@ -280,6 +283,7 @@ async def test_a_filter_for_strangers_leaves_other_clients_alone(start: StartSer
     assert [content.startswith(b"Stamp: ") for content in server.contents()] == [False, True]
 
 
+@pytest.mark.nodes
 def test_without_a_filter_nothing_of_it_is_imported() -> None:
     program = (
         "import sys; from smtpraft.config import SmtpSettings; from smtpraft.smtp import *;"

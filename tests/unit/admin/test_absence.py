@@ -170,6 +170,7 @@ def syntax() -> Iterator[tuple[str, ast.AST]]:
             yield from ((name, node) for node in ast.walk(ast.parse(text)))
 
 
+@pytest.mark.nodes
 @in_source
 def test_every_kind_of_fatal_error_has_its_remedy_and_its_row() -> None:
     classes = [node for _, node in syntax() if isinstance(node, ast.ClassDef)]

@@ -143,6 +143,7 @@ def test_safety_holds_under_random_faults(seed: int) -> None:
         Day(each).live()
 
 
+@pytest.mark.nodes
 @long_forms.seeds(range(1000, 1000 + SEEDS, 10), short=3)
 def test_safety_holds_during_membership_changes(seed: int) -> None:
     """Thesis §4.3: joint consensus, learners, removal of the leader."""

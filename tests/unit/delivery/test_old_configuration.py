@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.routes import Routes
 
@@ -15,6 +17,7 @@ print(sorted({name.partition(".")[0] for name in sys.modules} & {"dns", "cryptog
 """
 
 
+@pytest.mark.nodes
 def test_a_node_loads_nothing_that_could_ask_dns_for_mail_servers() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

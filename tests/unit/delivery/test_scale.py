@@ -69,6 +69,7 @@ def lines_run(work: Callable[[], None]) -> int:
     return count
 
 
+@pytest.mark.nodes
 @long_forms.sizes("count", short=500, long=1500)
 def test_a_message_costs_no_more_for_many_destinations_in_a_full_memory(count: int) -> None:
     """One look at all destinations for each message would be several times as much."""

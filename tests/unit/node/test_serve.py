@@ -29,6 +29,7 @@ sys.exit(main(["serve"]))
 """
 
 
+@pytest.mark.nodes
 def test_a_node_runs_with_a_short_switch_interval() -> None:
     done = subprocess.run([sys.executable, "-c", REPORT_INTERVAL], capture_output=True, text=True, check=True)
     assert float(done.stdout) == pytest.approx(0.0002, abs=2e-6)

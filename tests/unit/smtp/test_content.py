@@ -162,6 +162,7 @@ def test_a_message_of_exactly_the_limit_is_kept(scan: ModuleType) -> None:
     assert read(scan, [b"..34\r\n.\r\n"], 4)[0] == "large"
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("chunk_bytes", [pytest.param(1, marks=pytest.mark.nodes), 3, 1460, 100_000])
 def test_memory_is_bounded_by_the_limit_however_the_message_comes(scan: ModuleType, chunk_bytes: int) -> None:
     size_max_bytes = 200_000 if chunk_bytes < 100 else 2_000_000

@@ -129,6 +129,7 @@ def write_history(directory: Path, steps: list[tuple[str, NodeId, int, int]]) ->
     return bench
 
 
+@pytest.mark.nodes
 @settings(max_examples=long_forms.examples(30))
 @given(st.lists(STEP, min_size=15, max_size=80), st.lists(st.integers(1, 30), max_size=20), st.integers(0, 6))
 def test_batch_and_cache_sizes_do_not_affect_the_state(
@@ -151,6 +152,7 @@ def test_batch_and_cache_sizes_do_not_affect_the_state(
         assert tables(str(directory / "other.db")) == {**reference, "meta": reference["meta"]}
 
 
+@pytest.mark.nodes
 @settings(max_examples=long_forms.examples(30))
 @given(st.lists(STEP, min_size=15, max_size=80), st.data())
 def test_a_node_that_was_killed_replays_to_the_same_state(

@@ -286,6 +286,7 @@ def test_both_implementations_keep_mail_alike(tmp_path: Path, seed: int, monkeyp
     compare_implementations(tmp_path, writer, seed)
 
 
+@pytest.mark.nodes
 @long_forms.seeds(range(8), short=2)
 def test_both_implementations_treat_keys_alike(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys repeat, expire, and are pushed out and forgotten. The first come before the level that has their table."""

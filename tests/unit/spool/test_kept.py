@@ -254,6 +254,7 @@ def test_below_its_level_nothing_is_kept_or_counted(tmp_path: Path) -> None:
     bench.machine.close()
 
 
+@pytest.mark.nodes
 @long_forms.sizes("total", short=2000, long=50_000)
 def test_failed_bounces_to_forged_senders_are_counted_and_nothing_is_kept(bench: AppliedSpool, total: int) -> None:
     own, journal = keep(bench), bench.journal

@@ -75,6 +75,7 @@ def image(tmp_path: Path, vfs: PowerVFS, number: int, dice: random.Random | None
     return left
 
 
+@pytest.mark.nodes
 def test_a_checkpoint_survives_a_power_loss(vfs: PowerVFS, tmp_path: Path) -> None:
     """The log may be cut at the index that `checkpoint` returned: everything up to it must come back from the disk."""
     dice = random.Random(8812)

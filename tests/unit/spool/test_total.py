@@ -171,6 +171,7 @@ def stale_pages(new: bytes, old: bytes) -> Iterator[tuple[int, bytes]]:
             yield at // PAGE + 1, new[:at] + page + new[at + PAGE :]
 
 
+@pytest.mark.nodes
 @pytest.mark.usefixtures("either_size")
 @long_forms.sizes("ages", short=1, long=ROUNDS - 1)
 def test_each_stale_page_is_found_or_changes_no_answer(life: Life, tmp_path: Path, ages: int) -> None:
@@ -198,6 +199,7 @@ def test_a_flipped_bit_is_found_or_changes_no_answer(life: Life, tmp_path: Path,
     assert found > bits // 4
 
 
+@pytest.mark.nodes
 @long_forms.sizes("bits", short=1, long=8)
 def test_a_flipped_bit_in_the_header_is_found_or_changes_no_answer(life: Life, tmp_path: Path, bits: int) -> None:
     for at in range(16, 72):  # between SQLite's magic string and its unused bytes

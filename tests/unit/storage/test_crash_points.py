@@ -230,6 +230,7 @@ def lives(script: Callable[[Life], None], stride: int = 1) -> Iterator[Life]:
 # ----------------------------------------------------------------------------------------------------------- the tests
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_power_cut_anywhere_loses_nothing_acknowledged(name: str) -> None:
     for life in lives(SCRIPTS[name]):
@@ -406,6 +407,7 @@ def damaged_images(life: Life, draw: random.Random, count: int) -> Iterator[Simu
         yield disk
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("closed", [True, False])
 def test_damage_is_never_taken_for_data(closed: bool) -> None:
     """After a clean end, damage is noticed or harmless. Else only the last sync can seem never to have happened."""

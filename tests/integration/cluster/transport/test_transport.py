@@ -252,6 +252,7 @@ async def child(cluster: Cluster) -> AsyncIterator[asyncio.subprocess.Process]:
             await process.wait()
 
 
+@pytest.mark.nodes
 def test_a_killed_peer_is_known_to_be_dead_at_once(run: Run, ports: Iterator[list[int]]) -> None:
     """By its kernel's resets: no ping is sent within this test, and the limit of silence is an hour."""
 

@@ -120,6 +120,7 @@ def test_json_escapes_control_characters_and_keeps_the_value(capsys: pytest.Capt
     assert "Grüße 用户" in text
 
 
+@pytest.mark.nodes
 def test_settings_that_are_shown_in_ascii_are_the_same_settings(tmp_path: Path) -> None:
     path = tmp_path / "x.toml"
     path.write_text('[cluster]\nname = "Grüße 用户 🐟"\n', encoding="utf-8")

@@ -135,6 +135,7 @@ class World:
                 yield founders
 
 
+@pytest.mark.nodes
 @settings(max_examples=long_forms.examples(300), deadline=None)
 @given(seed=st.integers(0, 1 << 32))
 def test_whatever_the_network_does_a_cluster_begins_once_if_one_disk_is_lost(seed: int) -> None:

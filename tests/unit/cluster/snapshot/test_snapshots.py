@@ -309,6 +309,7 @@ OLD = (b"old", 0, 5, HardState(2, "n2", 5))
 NEW = (STATE, 100, 100, HardState(4, "n3", 100))
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("outcome", [PowerLoss.NOTHING, PowerLoss.ALL, PowerLoss.SECTORS, PowerLoss.TORN])
 @long_forms.sizes("stride", short=3, long=1)
 def test_an_install_that_is_cut_off_anywhere_is_old_or_new_after_the_start(outcome: PowerLoss, stride: int) -> None:

@@ -109,6 +109,7 @@ async def test_a_login_that_floods_all_nodes_at_once_exceeds_its_limit_by_a_tent
         assert await members.take_all("2", limit) == limit
 
 
+@pytest.mark.nodes
 async def test_the_bound_holds_for_more_logins_than_fit_into_a_batch() -> None:
     async with Members() as members:
         logins = [f"user{number}" for number in range(200)]
@@ -228,6 +229,7 @@ async def test_an_invalid_batch_is_declined_as_a_whole(wrong: dict[str, Any]) ->
         assert not any(any(table._data[:].strip(b"\0")) for table in node._tables)
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("tries", [20_000, pytest.param(1_000_000, marks=[pytest.mark.soak, pytest.mark.timeout(900)])])
 async def test_a_flood_of_strangers_changes_neither_memory_nor_the_rate_of_the_exchange(tries: int) -> None:
     async with Members() as members:

@@ -46,6 +46,7 @@ def test_a_bad_value_is_refused_with_the_remedy(key: str, text: str, remedy: str
     assert remedy in problem
 
 
+@pytest.mark.nodes
 async def test_a_login_without_the_domain_is_the_same_account(
     site: Site, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -83,6 +83,7 @@ async def test_all_mechanisms_accept_each_password_of_a_user(site: Site, logins:
     assert await said_to(conversation, f"\0{ANNA}\0{PASSWORD}".encode("latin-1")) == WELCOME
 
 
+@pytest.mark.nodes
 async def test_wrong_credentials_are_refused(site: Site, logins: ClusterLogins) -> None:
     await site.users.add(ANNA, PASSWORD)
     await site.users.add("bert@example.org", "")
@@ -169,6 +170,7 @@ async def test_an_uncertain_login_fails_temporarily(site: Site, logins: ClusterL
     assert await plain(logins, ANNA, PASSWORD) == WELCOME
 
 
+@pytest.mark.nodes
 async def test_ten_failures_a_minute_or_fifty_a_day_are_a_ban(site: Site, logins: ClusterLogins, clock: Clock) -> None:
     await site.users.add(ANNA, PASSWORD)
     entries = len(site.bench.journal.items)

@@ -72,6 +72,7 @@ async def test_stored_hashes_are_never_shown(site: Site) -> None:
     assert "value" not in repr(site.bench.machine.reader.records())
 
 
+@pytest.mark.nodes
 async def test_each_device_has_a_password_of_its_own(site: Site) -> None:
     await site.users.add(ANNA, "")
     first = await site.users.add_app_password(ANNA, " phone ")
@@ -88,6 +89,7 @@ async def test_each_device_has_a_password_of_its_own(site: Site) -> None:
     assert site.users.list() == [Person(ANNA, False, [AppPassword("printer", site.now_ms)], site.now_ms)]
 
 
+@pytest.mark.nodes
 async def test_concurrent_changes_are_all_kept(site: Site) -> None:
     other = Users(site.more_records(), site.hashing, now_ms=site.clock)
     other._records.start()

@@ -96,6 +96,7 @@ def test_a_header_without_from_or_cut_at_its_limit_is_unclear() -> None:
             authors_of(header)
 
 
+@pytest.mark.nodes
 def test_the_standard_library_finds_no_address_that_we_miss() -> None:
     pieces = [ANN, BOB, f"<{ANN}>", f"<{BOB}>", "x", "=?utf-8?q?", "?=", *' "(),:;<>[]\\.@', " ", " "]
     chance = random.Random(1)

@@ -157,6 +157,7 @@ def test_a_configuration_with_wrong_names_is_refused(tmp_path: Path, capsys: pyt
         assert said in capsys.readouterr().err
 
 
+@pytest.mark.nodes
 def test_a_node_without_keys_does_not_load_cryptography() -> None:
     """Nor need it: only what is used at the start is imported."""
     code = "import sys, smtpraft.node.serve, smtpraft.node.worker; print('cryptography' in sys.modules)"

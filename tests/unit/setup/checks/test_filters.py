@@ -50,6 +50,7 @@ def test_a_handler_gets_an_envelope_but_no_message(reply: str, level: str, tmp_p
     assert not (tmp_path / "own.py.delivered").exists()
 
 
+@pytest.mark.nodes
 def test_a_handler_that_blocks_does_not_hang_the_check(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(HANDLER.format(reply="__import__('threading').Event().wait()"))
     smtp = SmtpSettings(handlers=[FilterSettings(f"{tmp_path}/own.py:Handler")], filter_timeout_s=0.1)
