@@ -49,8 +49,9 @@ async def settle_people(node: RigNode) -> list[tuple[object, ...]]:
     async with SmtpClient("127.0.0.1", node.smtp_port) as line:
         for command in ("MAIL FROM:<stranger@far.example>", f"RCPT TO:<list@{home}>", "RSET"):
             assert (await line.say(command)).startswith("250")
+    await node.api("/v1/changes")  # a linearizable read: the records of those changes have their results
     kept = read_state(node)["records"]
-    assert {Space.USERS, Space.ALIASES, Space.SECRETS} <= {row[0] for row in kept}
+    assert {Space.USERS, Space.ALIASES, Space.SECRETS, Space.CHANGES} <= {row[0] for row in kept}
     assert "srs" in {row[1] for row in kept}
     return kept
 
@@ -105,7 +106,8 @@ async def test_a_backup_is_restored_as_a_new_cluster_and_its_queue_is_delivered(
             stage.journal.check_mail()
             await until(lambda: same_state(restored.nodes), "the queue is empty on all of them")
             for node in restored.nodes:
-                assert read_state(node)["records"] == kept
+                # The snapshot also has the record of its own download.
+                assert [row for row in read_state(node)["records"] if b"Snapshot" not in row[2]] == kept
                 log = (node.directory / "log").read_text()
                 assert " ERROR " not in log, log
         finally:

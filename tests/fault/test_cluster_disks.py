@@ -13,6 +13,7 @@ from smtpraft.admin.client.exits import Exit
 from smtpraft.storage.writer import VOUCH_AFTER_S
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.journal import Fault
+from tests.rig.cluster.load import small_messages
 from tests.rig.cluster.nodes import PATIENT, WAIT_S, Stage
 from tests.rig.smtp_client import RawClient
 from tests.rig.waiting import until
@@ -118,7 +119,8 @@ async def test_a_leader_whose_disk_hangs_is_replaced(directory: Path, figures: F
 async def test_a_leader_with_a_slow_disk_is_named_and_mail_flows(directory: Path) -> None:
     """Each sync is done, but late. The followers' disks make the majority."""
     async with Stage(directory) as stage:
-        async with stage.load() as load:
+        # Large messages could fill the segment, and strace would not delay the syncs of the next one.
+        async with stage.load(messages=small_messages()) as load:
             await load.wait_acknowledged(60)
             leader = await stage.cluster.leader()
 
