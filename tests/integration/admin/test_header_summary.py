@@ -109,7 +109,9 @@ async def test_a_search_by_key_is_refused_below_its_level(tmp_path: Path, monkey
 
 
 @pytest.mark.slow
-async def test_hostile_fields_stay_short_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_hostile_fields_stay_short_text(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     hostile = b"<img src=x>\x1b[2J\x9b\xff =?utf-8?q?=0A=1B=E2=80=AE?= " + b"\xf0" * 300
     folded = b"\r\n " + b"x" * 900
     headers = [
@@ -129,6 +131,7 @@ async def test_hostile_fields_stay_short_text(tmp_path: Path, capsys: pytest.Cap
         assert results[-1]["subject"].startswith("<img src=x>\x1b[2J\ufffd\ufffd \n\x1b\u202e")
 
         await node.client.delete(others)
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: True)  # only a terminal gets the fields in `queue list`
         for words in (
             ("outcomes",),
             ("trace", "ann@example.net"),
