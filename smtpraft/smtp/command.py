@@ -254,7 +254,7 @@ _LITERAL: Final = r"\[[A-Za-z0-9.:]+\]"
 _ROUTE: Final = rf"@{_DOMAIN}(?:,@{_DOMAIN})*:"
 _PATH: Final = re.compile(rf"<(?:(?:{_ROUTE})?({_LOCAL_PART})@({_DOMAIN}|{_LITERAL}))?>")
 _POSTMASTER: Final = re.compile(r"<(postmaster)>", re.IGNORECASE)
-_CLOSINGS: Final = re.compile(r"(?: *+>)++")
+_CLOSINGS: Final = re.compile(r"(?> *+>)++")
 
 
 class AddressError(ValueError):

@@ -26,7 +26,7 @@ FIELDS_BYTES_MAX: Final = 1024
 _BOM: Final = rb"(?:\xef\xbb\xbf)?"
 _RELEVANT: Final = re.compile(rb"\n%b(date|message-id|from|received|dkim-signature)%b" % (_BOM, COLON))
 # Delivery repairs mbox `From ` lines and a byte order mark only directly below `Received:`, so they stay there.
-_BEGINNING: Final = re.compile(rb"(?:>?From [^\n]*+\n)*+(?:%b(?=%b%b)|\Z|(?P<text>))" % (_BOM, NAME, COLON))
+_BEGINNING: Final = re.compile(rb"(?>>?From [^\n]*+\n)*+(?:%b(?=%b%b)|\Z|(?P<text>))" % (_BOM, NAME, COLON))
 
 
 class Completion(NamedTuple):

@@ -26,7 +26,7 @@ _SUBJECT: Final = re.compile(rb"\nsubject%b(%b)" % (COLON, VALUE))
 _BLANKS: Final = b" \t\r\n"
 _ADDRESS: Final = rb"([\w.+=-]++@[\w.+=-]++)"
 # Nearly all mail has one of these two forms, and `authors_of` takes ten times as long.
-_PLAIN_FROM: Final = re.compile(rb'(?:"[^"\\]*+"|[^"(<@])*+<%b>|%b' % (_ADDRESS, _ADDRESS))
+_PLAIN_FROM: Final = re.compile(rb'(?>"[^"\\]*+"|[^"(<@])*+<%b>|%b' % (_ADDRESS, _ADDRESS))
 
 
 def summary_of(section: bytes, *, with_key: bool, with_subject: bool) -> HeaderSummary:

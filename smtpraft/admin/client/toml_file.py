@@ -19,11 +19,11 @@ REREAD_CHARS_MAX: Final = 1024 * 1024  # each further mistake costs another pass
 _HINTED_CHARS_MAX: Final = 1000  # matching takes more than linear time
 _AT: Final = r" \(at (?:line (\d+), column \d+|end of document)\)$"  # this and the next are compiled only for an error
 _STATEMENT: Final = r"""\s*([\w."'-]+)\s*([=:]?)\s*(.*?)\s*$"""
-_PART: Final = re.compile(r"""[A-Za-z0-9_-]++|"(?:[^"\\\n]|\\.)*+"?+|'[^'\n]*+'?+""")
+_PART: Final = re.compile(r"""[A-Za-z0-9_-]++|"(?>[^"\\\n]|\\.)*+"?+|'[^'\n]*+'?+""")
 _TOKEN: Final = re.compile(
-    r"""#[^\n]*+|"{3}(?:[^"\\]|\\[\s\S]?|"(?!""))*+"{0,5}|'{3}(?:[^']|'(?!''))*+'{0,5}|"""
-    rf"(?P<header>^[ \t]*+\[\[?+[ \t]*+(?!\"\"\"|'''))?+"
-    rf"(?P<key>(?:{_PART.pattern})(?:[ \t]*+\.[ \t]*+(?:{_PART.pattern}))*+)(?P<equals>[ \t]*+=)?+",
+    r"""#[^\n]*+|"{3}(?>[^"\\]|\\[\s\S]?|"(?!""))*+"{0,5}|'{3}(?>[^']|'(?!''))*+'{0,5}|"""
+    rf"(?>(?P<header>^[ \t]*+\[\[?+[ \t]*+(?!\"\"\"|'''))?)"
+    rf"(?P<key>(?:{_PART.pattern})(?>[ \t]*+\.[ \t]*+(?:{_PART.pattern}))*+)(?>(?P<equals>[ \t]*+=)?)",
     re.MULTILINE,
 )
 _VALUE_PARTS_MAX: Final = 200  # an unquoted host name looks like a key, and deserves its own error

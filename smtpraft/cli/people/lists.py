@@ -32,7 +32,7 @@ _CONTRARY_ACTIONS: Final = {
 """Words of Postfix's access(5), whose tables look like lists with comments."""
 _SECOND_ENTRY: Final = re.compile(r"[^\s#;@]*+@|[0-9]++(?:\.[0-9]++){3}")
 _RANGE: Final = re.compile(r"- ?(?:[0-9]++\.[0-9]++\.[0-9]++\.|[0-9a-fA-F]{4}:)")
-_SEVERAL: Final = re.compile(r"[^\s;,]++(?:[;,] ?[^\s;,]++)++[;,]?")
+_SEVERAL: Final = re.compile(r"[^\s;,]++(?>[;,] ?[^\s;,]++)++[;,]?")
 _ENTRIES: Final = "entries, the most for one list"
 _NOWHERE: Final = ("0.0.0.0", "::")  # noqa: S104
 _OWN_HOST: Final = "127.0.1.1"  # Debian gives it the machine's own name

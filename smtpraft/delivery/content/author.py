@@ -31,13 +31,13 @@ UNSIGNED: Final = b"u"
 
 _DROPPED: Final = (b"from", b"sender", b"dkim-signature")
 # A quote or a comment that is not closed takes the rest, so that no text is scanned twice.
-_QUOTED: Final = r'"(?:[^"\\]|\\.)*+"?'
+_QUOTED: Final = r'"(?>[^"\\]|\\.)*+"?'
 _TOKEN: Final = re.compile(
-    rf'\((?P<comment>(?:[^()\\]|\\.)*+)\)?|<(?P<angle>[^<>]*+)>?|(?P<word>(?:{_QUOTED}|[^"(<,;: ])++)'
+    rf'\((?P<comment>(?>[^()\\]|\\.)*+)\)?|<(?P<angle>[^<>]*+)>?|(?P<word>(?>{_QUOTED}|[^"(<,;: ])++)'
 )
 _REST_OF_NAME: Final = re.compile(r"[^<(,;]{0,200}+<")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
-_ATOMS: Final = re.compile(rf"(?:{ATOM}| )*+")
+_ATOMS: Final = re.compile(rf"(?>{ATOM}| )*+")
 _ENCODED_WORD: Final = re.compile(r"=\?[\w*-]++\?[bBqQ]\?[\w!*+/=.-]*+\?=", re.ASCII)
 
 

@@ -25,8 +25,8 @@ _HEADER_CLASS_COST: Final = 10
 _CLASSES_AT_ONCE: Final = 16
 _MEMORY_BYTES: Final = 512 * 1024  # makes RE2 give up early on an expression far above `SIZE_MAX`
 _SET_MEMORY_BYTES: Final = 16 * 1024 * 1024
-_ACROSS_LINES: Final = re.compile(r"(?:[^\\(]|\\[^AzC]|\((?!\?[a-zU]*+-[a-ln-zU]*+m))*+.", re.DOTALL)
-_ABOUT_TEXT: Final = re.compile(r"(?:[^\\\x80-\U0010ffff]|\\[^pP])*+.", re.DOTALL)
+_ACROSS_LINES: Final = re.compile(r"(?>[^\\(]|\\[^AzC]|\((?!\?[a-zU]*+-[a-ln-zU]*+m))*+.", re.DOTALL)
+_ABOUT_TEXT: Final = re.compile(r"(?>[^\\\x80-\U0010ffff]|\\[^pP])*+.", re.DOTALL)
 
 
 class TableTooLarge(ValueError):

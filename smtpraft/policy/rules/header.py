@@ -13,8 +13,8 @@ from smtpraft.protocols.mail.words import decoded
 _FOLDED_OR_OBSOLETE: Final = re.compile(rb"\n[!-9;-~]*+[ \t]")
 _FOLD: Final = re.compile(rb"\n(?=[ \t])")
 _OBSOLETE_NAME: Final = re.compile(rb"(\n%b)[ \t]++(?=:)" % NAME)  # RFC 5322 §4.5
-_BYTE_ORDER_MARKS: Final = re.compile(rb"\n(?:\xef\xbb\xbf)++(?=[!-~])")  # delivery may remove them
-_WORD: Final = re.compile(rb'(?:"[^"]*+"|[^\s"<>(),;:])++')
+_BYTE_ORDER_MARKS: Final = re.compile(rb"\n(?>\xef\xbb\xbf)++(?=[!-~])")  # delivery may remove them
+_WORD: Final = re.compile(rb'(?>"[^"]*+"|[^\s"<>(),;:])++')
 # The name in `Cron <root>` and in `root (Cron)`, as programs write who know no domain.
 _DISPLAY_NAME: Final = re.compile(rb'"?([\w .-]{1,200}+)"? *+<[^<>]*+>|[^\s()]++ \(([\w .-]{1,200}+)\)')
 

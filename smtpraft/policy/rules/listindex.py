@@ -40,7 +40,7 @@ ListChange = tuple[str, bool]
 """A key, and whether it exists now."""
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
-_NETWORK: Final = re.compile(r"\[?+([0-9][0-9.]*+|[0-9a-fA-F]*+:[0-9a-fA-F:.]++)\]?+(/[0-9.]++)?+")
+_NETWORK: Final = re.compile(r"\[?+([0-9][0-9.]*+|[0-9a-fA-F]*+:[0-9a-fA-F:.]++)\]?+(?>(/[0-9.]++)?)")
 _IPV4_IN_IPV6: Final = 0xFFFF << 32  # RFC 4291 §2.5.5.2
 _FORMS: Final = "write ann@example.org, @example.org, .example.org for its subdomains, 192.0.2.1 or 192.0.2.0/24"
 

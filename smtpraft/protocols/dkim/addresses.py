@@ -31,13 +31,13 @@ _FIELD_END: Final = re.compile(rb"\r\n(?![ \t])|\Z")
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _ENCODED_WORD: Final = re.compile(r"=\?[^?]*+\?[bBqQ]\?[^?]*+\?=")
 
-_QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
+_QUOTED: Final = r'"(?>[^"\\]|\\.)*+"'
 _SPECIALS: Final = r'"()<>\[\]\\,;:@'
 _WORD: Final = rf"{_QUOTED}|\[[^{_SPECIALS}]*+\]|[^{_SPECIALS} \t]++"
-_TOKEN: Final = re.compile(rf"[ \t]++|[(<>,;:]|(?:{_WORD}|@)++|.")  # a stray character is a token too
-_NAME: Final = re.compile(rf"(?:{_WORD})++")
+_TOKEN: Final = re.compile(rf"[ \t]++|[(<>,;:]|(?>{_WORD}|@)++|.")  # a stray character is a token too
+_NAME: Final = re.compile(rf"(?>{_WORD})++")
 _ADDRESS: Final = re.compile(
-    rf'(?P<quote>"?)(?P<local_part>(?:{ATOM}+|\.)++)(?P=quote)@{LABEL_CHARACTER}++(?:\.{LABEL_CHARACTER}++)*+\.?'
+    rf'(?P<quote>"?)(?P<local_part>(?>{ATOM}+|\.)++)(?P=quote)@{LABEL_CHARACTER}++(?>\.{LABEL_CHARACTER}++)*+\.?'
 )
 
 # The grammar, with one letter per token: `a` is an address, `w` a word. It allows an unquoted `Doe, Jane`.

@@ -19,7 +19,7 @@ FIELD_BYTES_MAX: Final = 4096  # limits `From:`, which is parsed on the event lo
 FIELDS_CACHED_MAX: Final = 128  # each message's field is needed several times, and authors repeat
 
 _FROM: Final = re.compile(rb"\nfrom%b(%b)" % (COLON, VALUE), re.IGNORECASE)
-_TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?|\\.?|[(<>,]|[^"\\(<>,]+', re.DOTALL)
+_TOKEN: Final = re.compile(r'"(?>[^"\\]|\\.)*+"?|\\.?|[(<>,]|[^"\\(<>,]+', re.DOTALL)
 _DOMAIN: Final = re.compile(r"\s*([^\s<>,;:]+)")
 
 

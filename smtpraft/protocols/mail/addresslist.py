@@ -12,12 +12,12 @@ from typing import Final, NamedTuple
 
 from smtpraft.protocols.mail.mailbox import canonical_domain, repaired, split
 
-_QUOTED: Final = r'"(?:[^"\\]|\\.){0,1000}+"'  # bounded, because each unclosed quote scans ahead
+_QUOTED: Final = r'"(?>[^"\\]|\\.){0,1000}+"'  # bounded, because each unclosed quote scans ahead
 _TOKEN: Final = re.compile(
     rf"""
       (?P<quoted>{_QUOTED})
     | (?P<encoded>=\?[^?\s]+\?[A-Za-z]\?[^?]*\?=)     # RFC 2047; its text may hold commas, and never an address
-    | (?P<angle><(?:[^<>"]|{_QUOTED}){{0,1000}}+>|<[^<>,;]*)  # the second one has lost its end
+    | (?P<angle><(?>[^<>"]|{_QUOTED}){{0,1000}}+>|<[^<>,;]*)  # the second one has lost its end
     | (?P<literal>(?<=@)\[[^\[\]\s]*\])               # user@[IPv6:::1]
     | (?P<separator>[,;])
     | (?P<colon>:)

@@ -21,10 +21,10 @@ SECTION_LINES_MAX: Final = 10_000  # three times what 3000 recipients need, at o
 # The syntax of a field, for callers that search a section with a regular expression rather than loop over its fields.
 NAME: Final = rb"[!-9;-~]++"
 COLON: Final = rb"[ \t]*+:"  # RFC 5322 §4.5: the obsolete syntax allows white space before the colon
-VALUE: Final = rb"[^\n]*+(?:\n[ \t][^\n]*+)*+"  # up to the last LF of the field, and without it
+VALUE: Final = rb"[^\n]*+(?>\n[ \t][^\n]*+)*+"  # up to the last LF of the field, and without it
 
 _NAME: Final = re.compile(rb"(%b)%b" % (NAME, COLON))
-_FIELD: Final = re.compile(rb"[^\n]*+\n(?:[ \t][^\n]*+\n)*+|[^\n]+\Z")
+_FIELD: Final = re.compile(rb"[^\n]*+\n(?>[ \t][^\n]*+\n)*+|[^\n]+\Z")
 _IN_COMMENT: Final = re.compile(r"\\.?|[()]|[^\\()]+", re.DOTALL)
 
 

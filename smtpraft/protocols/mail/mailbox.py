@@ -41,7 +41,7 @@ _DOTS: Final = "[.\u3002\uff0e\uff61]"  # RFC 3490 §3.1: all of these separate 
 _LABELS: Final = or_beyond_ascii("[a-z0-9_.-]") + "*"
 _JOINER: Final = "[\u200c\u200d]"
 
-_DNS_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}+(?:\.[a-z0-9_-]{1,63}+)*+")
+_DNS_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}+(?>\.[a-z0-9_-]{1,63}+)*+")
 _DIGITS: Final = "abcdefghijklmnopqrstuvwxyz0123456789"  # RFC 3492 §5
 _DOT_STRING: Final = re.compile(rf"{ATOM}(?:\.{ATOM})*")
 _QUOTED_STRING: Final = re.compile(QUOTED_STRING)

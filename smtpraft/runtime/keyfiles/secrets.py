@@ -16,7 +16,7 @@ from smtpraft.runtime.keyfiles.files import UnusableFile, as_utf8, read_file, wi
 PASSWORD_BYTES_MAX: Final = 4096
 
 # A line of Postfix's sasl_passwd: a relay or a sender, white space, and USER:PASSWORD.
-_SASL_PASSWD: Final = re.compile(rb"\s*+(?:(\[[\w.:-]++\])|[\w@+-]++(?:\.[\w@+-]++)++)(?::\w++)?\s++[^\s:]++:\S")
+_SASL_PASSWD: Final = re.compile(rb"\s*+(?:(\[[\w.:-]++\])|[\w@+-]++(?>\.[\w@+-]++)++)(?::\w++)?\s++[^\s:]++:\S")
 _INVISIBLE: Final = "\ufeff\u200b\u200c\u200d\u2060"
 _SASL_REMEDY: Final = "the file must hold only the password, which follows `USER:` there"
 

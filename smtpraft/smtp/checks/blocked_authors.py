@@ -30,7 +30,7 @@ BLOCKED: Final = "550 5.7.1 Error: the address in the From: field is blocked"
 HEADER_BYTES_MAX: Final = 128 * 1024  # it is searched on the event loop, at up to 20 ms for each MiB
 
 # `From: ann@example.org` or `From: Ann <ann@example.org>`, on one line and with one `@`.
-_PLAIN_FROM: Final = re.compile(rb"\nFrom: (?:[^<@\r\n]*+<)?+([\w.+=-]{1,64}+@[\w.-]{1,255}+)>?+\r\n(?![ \t])")
+_PLAIN_FROM: Final = re.compile(rb"\nFrom: (?>[^<@\r\n]*+<)?+([\w.+=-]{1,64}+@[\w.-]{1,255}+)>?+\r\n(?![ \t])")
 
 _MessageCheck = Callable[[Client, list[bytes]], bool]
 

@@ -49,7 +49,7 @@ HEADER_TOO_LARGE: Final = "552 5.3.4 Error: the header is too large"  # padding 
 _LINES_ON_LOOP_MAX: Final = 300
 _RECIPIENTS_ON_LOOP_MAX: Final = 50
 _FROM_FIELD: Final = re.compile(rb"From" + COLON)  # `From : …` only looks like an mbox line
-_CONTINUATION: Final = re.compile(rb"(?:[ \t][^\n]*+\n)++")
+_CONTINUATION: Final = re.compile(rb"(?>[ \t][^\n]*+\n)++")
 
 _T = TypeVar("_T")
 _Mains = tuple[str, ...] | None  # see `Recipients.main_addresses`

@@ -25,12 +25,12 @@ DOMAINS_MAX: Final = 10  # also the limit for `From:` fields
 FIELDS_BYTES_MAX: Final = 16 * 1024
 SPECIALS_MAX: Final = 100  # `@`, parentheses and backslashes: the comments after each `@` are read anew
 
-_FROM: Final = re.compile(rb"\n(?:\xef\xbb\xbf)*+from[\x00-\x20]*+:(%b)" % VALUE, re.IGNORECASE)
+_FROM: Final = re.compile(rb"\n(?>\xef\xbb\xbf)*+from[\x00-\x20]*+:(%b)" % VALUE, re.IGNORECASE)
 _ENCODED_WORD: Final = re.compile(rb"=\?[^?]*+\?([bq])\?([^?]*+)\?=(?:\s++(?==\?))?", re.IGNORECASE)
 _ENDS_IN_ADDRESS: Final = re.compile(rb"[^<]*+<[^<>@\s]++@([^<>@\s]++)>\s*+")
 _LABEL: Final = or_beyond_ascii("[A-Za-z0-9_-]") + "++"
-_NAME: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})*+")
-_SPACED_NAME: Final = re.compile(rf"[ \t.]*+({_LABEL}(?:[ \t]*+\.[ \t.]*+{_LABEL})*+)")
+_NAME: Final = re.compile(rf"{_LABEL}(?>\.{_LABEL})*+")
+_SPACED_NAME: Final = re.compile(rf"[ \t.]*+({_LABEL}(?>[ \t]*+\.[ \t.]*+{_LABEL})*+)")
 _ASCII_NAME: Final = re.compile(r"[A-Za-z0-9_.-]++")
 _OUTSIDE_COMMENT: Final = re.compile(r"[^(@]++|.")
 _UNSEEN: Final = dict.fromkeys([*range(9), *range(10, 32), *range(127, 160), *b'"\\[]'])

@@ -21,10 +21,10 @@ from smtpraft.protocols.mail.mailbox import LABEL_CHARACTER, dns_name
 FIELDS_MAX: Final = 100  # fields whose id is read; all further ones are removed
 ID_WITHIN_BYTES: Final = 512  # from the start of the field
 
-_FIELD: Final = re.compile(rb"\n(?:\xef\xbb\xbf)*+authentication-results[\x00-\x20]*+:%b" % VALUE, re.IGNORECASE)
-_TOKEN: Final = re.compile(r'[ \t\r\n]++|"(?:[^"\\]|\\.)*+"|[^ \t\r\n(;]++|.', re.DOTALL)
+_FIELD: Final = re.compile(rb"\n(?>\xef\xbb\xbf)*+authentication-results[\x00-\x20]*+:%b" % VALUE, re.IGNORECASE)
+_TOKEN: Final = re.compile(r'[ \t\r\n]++|"(?>[^"\\]|\\.)*+"|[^ \t\r\n(;]++|.', re.DOTALL)
 _QUOTING: Final = re.compile(r'["\\]')
-_ID: Final = re.compile(rf"(?:{LABEL_CHARACTER}|\.)++")
+_ID: Final = re.compile(rf"(?>{LABEL_CHARACTER}|\.)++")
 
 
 def without_forged(content: bytes, authserv_id: str) -> bytes:

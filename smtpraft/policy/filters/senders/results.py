@@ -18,7 +18,7 @@ from typing import Final
 from smtpraft.protocols.dkim.verifier import DkimResult
 from smtpraft.protocols.mail.mailbox import split
 
-_PLAIN_LOCAL_PART: Final = re.compile(r"(?=.{1,64}\Z)[A-Za-z0-9_+-]++(?:\.[A-Za-z0-9_+-]++)*+")
+_PLAIN_LOCAL_PART: Final = re.compile(r"(?=.{1,64}\Z)[A-Za-z0-9_+-]++(?>\.[A-Za-z0-9_+-]++)*+")
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,15 +12,15 @@ from smtpraft.policy.rules.expressions import Expression
 from smtpraft.setup.postfix.matching.conditions import ALL, Conditions, Inexpressible, both
 
 REGEX_KINDS: Final = ("regexp", "pcre")
-TOKEN: Final = re.compile(r"\\.|\[\^?\]?(?:\[:\w+:\]|\\.|[^\]\\])*+\]|.", re.DOTALL)
+TOKEN: Final = re.compile(r"\\.|\[\^?\]?(?>\[:\w+:\]|\\.|[^\]\\])*+\]|.", re.DOTALL)
 """An escape, a character class or a character of a regular expression."""
 GROUP: Final = re.compile(r"\$(?:([0-9])|\{([0-9])\}|\(([0-9])\)|\$)")
 """`$1` or `$$` in the result of a line."""
 REGEX_CHARS_MAX: Final = 1900  # a rule's limit, less room for what the conversion adds
 
-_POSIX_TOKEN: Final = re.compile(r"\\.|\[\^?\]?(?:\[:\w+:\]|[^\]])*+\]|.", re.DOTALL)
+_POSIX_TOKEN: Final = re.compile(r"\\.|\[\^?\]?(?>\[:\w+:\]|[^\]])*+\]|.", re.DOTALL)
 _REGEX: Final = re.compile(
-    r"(?P<not>[!\s]*+)(?P<mark>[^\w\s])(?P<text>(?:\\.|(?!(?P=mark)).)*+)(?P=mark)(?P<flags>\w*)"
+    r"(?P<not>[!\s]*+)(?P<mark>[^\w\s])(?P<text>(?>\\.|(?!(?P=mark)).)*+)(?P=mark)(?P<flags>\w*)"
 )
 _NETWORK: Final = re.compile(r"(?P<not>[!\s]*+)(?P<text>\S+)")
 _ANY: Final = re.compile(r"/(\^?(\.[*+]|\(\.[*+]\))\$?|\^?\.?)/")
