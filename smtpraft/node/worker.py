@@ -26,8 +26,8 @@ from smtpraft.node.signing import DeliverySigner, signer_of
 from smtpraft.node.workers.frames import RELEASE, Configuration, NodeState, decode_begin
 from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.node.workers.worker import GOODBYE_S, Worker
-from smtpraft.runtime.child import TaskFailed, command_of, run_as_child, supervised
-from smtpraft.runtime.environment import child_environment
+from smtpraft.runtime.child import TaskFailed, run_as_child, supervised
+from smtpraft.runtime.environment import child_environment, command_of
 from smtpraft.runtime.frames import receive_frame
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 

@@ -64,11 +64,6 @@ class TaskFailed(SmtpRaftError):
 # The parent's side.
 
 
-def command_of(module: str, *options: str) -> list[str]:
-    """Return the command line that runs `module`, with these options of the interpreter."""
-    return [sys.executable, "-P", *options, "-m", module]
-
-
 def children_cpu_s() -> float:
     """Return the total processor time of all running `Child` processes, without their descendants. Linux only."""
     total_s = 0.0

@@ -1,9 +1,14 @@
-"""The environment of a node's child processes."""
+"""The command line and the environment of every child process that runs Python.
+
+A child must run its parent's code. `command_of` keeps the working directory, which may be a clone, out of its search
+for modules. `search_path` lets it find a package that is not installed for the interpreter, such as Debian's.
+"""
 
 from __future__ import annotations
 
 import os
 import sys
+from pathlib import Path
 from typing import Final
 
 from smtpraft import compiled
@@ -11,14 +16,23 @@ from smtpraft import compiled
 _NODE_VARIABLES: Final = ("SMTPRAFT_", "NOTIFY_SOCKET", "WATCHDOG_", "LISTEN_", "CREDENTIALS_DIRECTORY")
 
 
-def child_environment() -> dict[str, str]:
-    """Return our environment without the variables for the node's settings, credentials and service manager.
+def command_of(module: str, *options: str) -> list[str]:
+    """Return the command line that runs `module`, with these options of the interpreter."""
+    return [sys.executable, "-P", *options, "-m", module]
 
-    A child searches for modules where this process does.
-    """
+
+def search_path() -> dict[str, str]:
+    """Return the variable with which a child searches for modules where this process does."""
+    folders = list(filter(None, sys.path))
+    ours = str(Path(__file__).parents[2])
+    return {"PYTHONPATH": os.pathsep.join(folders if ours in folders else [ours, *folders])}
+
+
+def child_environment() -> dict[str, str]:
+    """Return the environment of a node's child: ours, without the node's settings, credentials and service manager."""
     kept = {
         name: value
         for name, value in os.environ.items()
         if name in compiled.VARIABLES or not name.startswith(_NODE_VARIABLES)
     }
-    return kept | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+    return kept | search_path()

@@ -82,7 +82,8 @@ async def message_path() -> set[tuple[str, str]]:
         directory = Path(name)
         (directory / "sitecustomize.py").write_text(textwrap.dedent(WATCHER))
         pure = "0" if "--compiled" in sys.argv else "1"
-        os.environ.update(PYTHONPATH=name, MESSAGE_PATH_AT=f"{name}/watch", SMTPRAFT_PURE=pure)
+        sys.path.insert(0, name)
+        os.environ.update(MESSAGE_PATH_AT=f"{name}/watch", SMTPRAFT_PURE=pure)
         async with Sink() as sink:
             cluster = DemoCluster(directory, 3, int(sink.url.rpartition(":")[2]))
             try:

@@ -155,7 +155,7 @@ def python_sources() -> list[Path]:
 def started(path: Path) -> Iterator[tuple[int, str]]:
     """Yield (line, module) for each module that a file runs as a child process."""
     text = path.read_text()
-    for found in re.finditer(r'(?:command_of\(|"-m",)\s*"smtpraft\.([\w.]+)"', text):
+    for found in re.finditer(r'command_of\(\s*"smtpraft\.([\w.]+)"', text):
         yield text.count("\n", 0, found.start()) + 1, found[1]
 
 
@@ -190,6 +190,11 @@ def test_a_child_process_counts_as_an_import() -> None:
     assert [module for _, module in started(PACKAGE / "node/document/domains.py")] == ["node.document.child"]
     assert not may_import("control.domains", "node.document.child")
     assert not may_import("smtp.session", "delivery.routes")
+
+
+def test_one_function_makes_the_command_line_of_every_python_child() -> None:
+    found = [path for path in python_sources() if re.search(r"sys\.executable,", path.read_text())]
+    assert found == [PACKAGE / "runtime/environment.py"]
 
 
 def test_the_folders_of_cluster_are_layers() -> None:

@@ -22,7 +22,8 @@ from smtpraft.node.acme.messages import (
     RenewalInfo,
     WindowRequest,
 )
-from smtpraft.runtime.child import Child, ChildEnded, command_of
+from smtpraft.runtime.child import Child, ChildEnded
+from smtpraft.runtime.environment import command_of
 
 _FROM_CHILD: Final = msgspec.json.Decoder(OrderProgress | IssuedChain | RenewalInfo | OrderFailure)
 _Result = TypeVar("_Result", IssuedChain, RenewalInfo)

@@ -12,7 +12,8 @@ from msgspec import msgpack
 
 from smtpraft.control.document import DocumentRefused
 from smtpraft.control.domains import DomainEdit, EditedDocument
-from smtpraft.runtime.child import Child, ChildEnded, command_of
+from smtpraft.runtime.child import Child, ChildEnded
+from smtpraft.runtime.environment import command_of
 
 EDIT_S: Final = 60.0
 

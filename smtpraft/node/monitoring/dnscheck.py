@@ -15,7 +15,8 @@ from msgspec import Struct
 from smtpraft.admin.domains import DnsCheckView
 from smtpraft.admin.views import JsonObject
 from smtpraft.config import Config
-from smtpraft.runtime.child import Child, ChildEnded, command_of
+from smtpraft.runtime.child import Child, ChildEnded
+from smtpraft.runtime.environment import command_of
 
 CHECK_S: Final = 60.0
 

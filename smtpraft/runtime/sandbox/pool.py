@@ -24,8 +24,9 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeVar
 
 from smtpraft.errors import SmtpRaftError
-from smtpraft.runtime.child import Child, command_of, is_package_replaced
+from smtpraft.runtime.child import Child, is_package_replaced
 from smtpraft.runtime.concurrency import ConcurrencyLimit
+from smtpraft.runtime.environment import command_of
 from smtpraft.runtime.sandbox.child import BLOCK_BYTES_MAX, CPU_S_PER_MIB, LENGTH, MIB, STALL_S, serve_forks
 
 log = logging.getLogger("smtpraft.sandbox.pool")

@@ -8,10 +8,13 @@ import select
 import signal
 import sys
 
+from smtpraft.runtime.environment import command_of
+
 if __name__ == "__main__":
     fcntl.fcntl(0, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(0, fcntl.F_SETSIG, signal.SIGTERM)
     fcntl.fcntl(0, fcntl.F_SETFL, os.O_ASYNC)
     is_closed, _, _ = select.select([0], [], [], 0)
     if not is_closed:  # the descriptor keeps its owner and its signal across exec
-        os.execv(sys.executable, [sys.executable, "-P", "-m", "smtpraft", "serve", sys.argv[1]])  # noqa: S606
+        command = [*command_of("smtpraft"), "serve", sys.argv[1]]
+        os.execv(command[0], command)  # noqa: S606

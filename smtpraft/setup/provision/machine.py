@@ -37,6 +37,7 @@ from smtpraft.admin.troubles.findings import CheckLevel
 from smtpraft.config import SETTINGS, Config, RouteSettings
 from smtpraft.control import editing
 from smtpraft.control.bundle import Bundle
+from smtpraft.runtime.environment import command_of, search_path
 from smtpraft.runtime.files import replace_file, sync_directory
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.runtime.keyfiles.secrets import read_shared_secret
@@ -350,7 +351,8 @@ def _child(file: Path) -> Iterator[Callable[[], None]]:
     """Run the node of `file`. Yield a function that raises CommandError if it has ended."""
     environ = {name: text for name, text in os.environ.items() if not (name.startswith("SMTPRAFT_") and "__" in name)}
     environ |= {_DATA_DIR_VARIABLE: place} if (place := _container_data_dir()) else {}
-    command = [sys.executable, "-P", "-m", "smtpraft.setup.provision.child", str(file)]
+    environ |= search_path()
+    command = [*command_of("smtpraft.setup.provision.child"), str(file)]
     with (
         tempfile.TemporaryFile() as log,
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, env=environ) as process,

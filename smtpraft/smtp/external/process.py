@@ -49,7 +49,8 @@ from smtpraft.policy.filters.frames import (
     value_frame,
 )
 from smtpraft.policy.filters.interface import ClientFacts
-from smtpraft.runtime.child import Child, command_of
+from smtpraft.runtime.child import Child
+from smtpraft.runtime.environment import command_of
 from smtpraft.runtime.link import Link, OpenCalls
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.external.health import FilterHealth

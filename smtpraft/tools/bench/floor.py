@@ -17,20 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from smtpraft.runtime.environment import child_environment, command_of
 from smtpraft.tools.bench.figures import percentile
 
 BLOCK_BYTES: Final = 4096
 FILE_BYTES: Final = 16 << 20
 SYNCERS: Final = 3
-_ECHO: Final = """
-import socket
-server = socket.create_server(("127.0.0.1", 0))
-print(server.getsockname()[1], flush=True)
-peer = server.accept()[0]
-peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-while data := peer.recv(64):
-    peer.sendall(data)
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +38,8 @@ class Floor:
 
 def measure(directory: Path, seconds: float) -> Floor:
     """Measure the latency of a 4 KiB write with fdatasync in `directory`, and of a TCP round trip over loopback."""
-    command = [sys.executable, "-m", __name__, str(directory), str(seconds)]
-    running = [subprocess.Popen(command, stdout=subprocess.PIPE) for _ in range(SYNCERS)]
+    command = [*command_of(__name__), str(directory), str(seconds)]
+    running = [subprocess.Popen(command, stdout=subprocess.PIPE, env=child_environment()) for _ in range(SYNCERS)]
     syncs = [json.loads(process.communicate()[0]) for process in running]
     trip = _trips(seconds)
     return Floor(
@@ -76,7 +68,8 @@ def _syncs(directory: Path, seconds: float) -> list[float]:
 
 
 def _trips(seconds: float) -> list[float]:
-    with subprocess.Popen([sys.executable, "-c", _ECHO], stdout=subprocess.PIPE) as echo:
+    command = command_of("smtpraft.tools.bench.echo")
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=child_environment()) as echo:
         assert echo.stdout is not None
         with socket.create_connection(("127.0.0.1", int(echo.stdout.readline()))) as peer:
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import time
 import urllib.error
 import urllib.request
@@ -23,6 +22,7 @@ from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.settings import derive_cluster_id
 from smtpraft.cluster.state.applier import Applier, ApplyResult, Batch
 from smtpraft.fastlog import ENTRY_NORMAL, Log
+from smtpraft.runtime.environment import command_of, search_path
 from smtpraft.runtime.ports import free_ports
 from smtpraft.spool import commands
 from smtpraft.spool.machine import SpoolMachine
@@ -184,8 +184,8 @@ def node(directory: Path) -> Iterator[Running]:
     began = time.monotonic()
     with log_path.open("wb") as log:
         process = subprocess.Popen(
-            [sys.executable, "-m", "smtpraft", "serve"],
-            env=os.environ | {f"SMTPRAFT_{name}": value for name, value in settings.items()},
+            [*command_of("smtpraft"), "serve"],
+            env=os.environ | search_path() | {f"SMTPRAFT_{name}": value for name, value in settings.items()},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=log,

@@ -7,13 +7,12 @@ import json
 import os
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-import smtpraft
+from smtpraft.runtime.environment import command_of, search_path
 from smtpraft.runtime.ports import free_ports
 from smtpraft.tools.bench.processes import cpu_seconds, wait_idle
 from smtpraft.tools.bench.suite import BenchFailed
@@ -26,7 +25,7 @@ class LogCluster:
 
     def __init__(self, directory: Path, count: int = 3, program: Sequence[str] = ()) -> None:
         """`program` is the command that runs another build's `lognode`."""
-        self._program = program or [sys.executable, "-m", "smtpraft.tools.bench.lognode"]
+        self._program = program or command_of("smtpraft.tools.bench.lognode")
         ports = free_ports(2 * count)
         self.client_ports: Sequence[int] = ports[count:]
         peers = {f"n{number}": port for number, port in enumerate(ports[:count], start=1)}
@@ -44,10 +43,7 @@ class LogCluster:
             BenchFailed: a node did not start.
         """
         self._directory.mkdir(exist_ok=True)
-        package = str(Path(smtpraft.__file__).resolve().parent.parent)
-        environ = os.environ | {
-            "PYTHONPATH": os.pathsep.join(filter(None, [package, os.environ.get("PYTHONPATH", "")]))
-        }
+        environ = os.environ | search_path()
         for plan in self._plans:
             with (self._directory / f"{plan['id']}.log").open("wb") as log:
                 command = [*self._program, json.dumps(plan)]

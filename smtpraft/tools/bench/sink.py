@@ -15,6 +15,7 @@ from pathlib import Path
 
 import uvloop
 
+from smtpraft.runtime.environment import child_environment, command_of
 from smtpraft.tools.bench.suite import BenchFailed
 from smtpraft.tools.demo.sink import start_sink
 
@@ -26,8 +27,8 @@ def sink(port: int, certificate: Path | None = None) -> Iterator[None]:
     Raises:
         BenchFailed: the sink does not start.
     """
-    command = [sys.executable, "-m", __name__, str(port), str(certificate or "")]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+    command = [*command_of(__name__), str(port), str(certificate or "")]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=child_environment()) as process:
         assert process.stdout is not None
         try:
             if process.stdout.readline() != b"ready\n":

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-import smtpraft
 from smtpraft.admin.client.api import ApiClient, EndpointError, Json
+from smtpraft.runtime.environment import command_of, search_path
 from smtpraft.runtime.ports import free_ports
 
 START_TIMEOUT_S: Final = 30.0
@@ -42,7 +42,7 @@ class DemoNode:
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
     launcher: Sequence[str] = ()
     """A command prefix that execs the node, such as `nice`."""
-    program: Sequence[str] = (sys.executable, "-m", "smtpraft")
+    program: Sequence[str] = tuple(command_of("smtpraft"))
     admin_socket: Path | None = None
     """If set, `status` asks there, where no token is needed."""
 
@@ -111,9 +111,7 @@ class DemoCluster:
             DemoNode(f"node-{number}", directory / f"node-{number}", cluster, smtp, admin)
             for number, (cluster, smtp, admin) in enumerate(zip(*[iter(ports)] * 3, strict=True), start=1)
         ]
-        package = str(Path(smtpraft.__file__).resolve().parent.parent)
-        self._environ = {name: value for name, value in os.environ.items() if not _is_setting(name)}
-        self._environ["PYTHONPATH"] = os.pathsep.join(filter(None, [package, self._environ.get("PYTHONPATH", "")]))
+        self._environ = {name: value for name, value in os.environ.items() if not _is_setting(name)} | search_path()
         secret = directory / "secret"
         secret.touch(mode=0o600)
         secret.write_text(secrets.token_hex(32))

@@ -23,6 +23,7 @@ from typing import Final, NoReturn
 
 from smtpraft.admin.client.output import printable, show
 from smtpraft.compiled import VARIABLES
+from smtpraft.runtime.environment import command_of
 from smtpraft.runtime.ports import free_port
 from smtpraft.tools.demo import founding
 from smtpraft.tools.demo.nodes import DemoCluster, DemoNode, NodeFailed
@@ -176,8 +177,7 @@ Ctrl-C stops the cluster."""
         }
         exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
         script = self._cluster.directory / "smtpraft"
-        # -P: the user's working directory may have a folder named smtpraft, such as the clone.
-        script.write_text(f'#!/bin/sh\n{exports}exec {shlex.quote(sys.executable)} -P -m smtpraft "$@"\n')
+        script.write_text(f'#!/bin/sh\n{exports}exec {shlex.join(command_of("smtpraft"))} "$@"\n')
         script.chmod(0o700)
         return shlex.join([str(script)] if os.access(script, os.X_OK) else ["sh", str(script)])  # a noexec mount
 
