@@ -21,6 +21,7 @@ import pytest
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.tools.demo.nodes import DemoCluster, DemoNode
 from tests.rig.cluster.served import metrics_of
+from tests.rig.namespace import own_network
 from tests.rig.ports import reserved_port
 from tests.rig.programs import needed, screenshots
 from tests.rig.smtp_client import SmtpClient
@@ -245,3 +246,30 @@ async def test_open_sessions_are_closed_at_a_frozen_node_and_go_on_at_one_that_s
                 assert (await client.say("Subject: x\r\n\r\n.")).startswith("250")
     finally:
         await cluster.stop()
+
+
+async def test_a_lost_packet_of_a_probe_closes_no_session(
+    haproxy: str, tmp_path: Path, ended: list[subprocess.Popen[bytes]]
+) -> None:
+    nft = needed("nft", "nftables")
+
+    def rules(command: str) -> str:
+        return subprocess.check_output([nft, command], text=True)
+
+    def probes_count() -> int:
+        return int(re.findall(r"packets (\d+)", rules("list ruleset"))[0])
+
+    with own_network([]):
+        cluster = Balanced(tmp_path)
+        try:
+            await cluster.start()
+            ended.append(await cluster.balance(haproxy))
+            async with contextlib.AsyncExitStack() as stack:
+                clients = [await stack.enter_async_context(SmtpClient("127.0.0.1", cluster.port)) for _ in range(6)]
+                probe = f"tcp dport {cluster.nodes[0].admin_port} tcp flags syn"
+                rules("add table probes; add chain probes incoming { type filter hook input priority 0; }")
+                rules(f"add rule probes incoming {probe} counter limit rate 1/day burst 1 packets drop")
+                await until(lambda: probes_count() > 3, "HAProxy has probed again")
+                assert [(await client.say("NOOP"))[:3] for client in clients] == ["250"] * 6
+        finally:
+            await cluster.stop()
