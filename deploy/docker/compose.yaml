@@ -3,9 +3,6 @@
 # With RELAY=smtp://HOST:PORT in the file .env, beside this one, it goes to that server instead.
 # First: openssl rand -hex 32 > deploy/docker/secret; openssl rand -hex 32 > deploy/docker/admin-token
 x-node: &node
-  build:
-    context: ../..
-    dockerfile: deploy/docker/Dockerfile
   image: localhost/smtpraft:latest
   pull_policy: never
   restart: on-failure
@@ -29,6 +26,9 @@ x-settings: &settings
 services:
   node-1:
     <<: *node
+    build:  # for all three: builds of one tag at the same time can collide
+      context: ../..
+      dockerfile: deploy/docker/Dockerfile
     hostname: node-1
     ports: ["127.0.0.1:2525:2525", "127.0.0.1:8025:8025"]
     volumes: ["node-1:/var/lib/smtpraft"]

@@ -20,6 +20,7 @@ from typing import Final
 import pytest
 
 from release.documents import FOLDER, documents
+from smtpraft._version import __version__
 from tests.manual import ROOT
 from tests.rig.debian_releases import root_with
 from tests.rig.programs import fetching
@@ -46,6 +47,9 @@ docker import --change 'ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/b
 docker tag debian:bookworm-slim python:3.13-slim-bookworm
 cd /mnt/source/deploy/docker/domain
 NODE=mx1 PRIVATE_ADDRESS=10.0.0.1 docker compose --profile mailboxes build --build-arg PACKAGE="$0"
+for image in localhost/smtpraft localhost/smtpraft-rspamd localhost/smtpraft-dovecot; do
+    docker tag $image "$image:$1"  # as the files for Kubernetes name it
+done
 systemctl stop docker.socket docker
 """
 _BUILD_S: Final = 600.0
@@ -130,7 +134,7 @@ def build_images(directory: Path) -> Path:
         download = ("download", "-qq", "--require-hashes", "--only-binary=:all:", "-r", lock, "-d", source / "wheels")
         subprocess.run([sys.executable, "-m", "pip", *download], check=True, env=fetching())
         _start_engine(made)
-        made.run("sh", "-ec", _BUILD, _pack_wheel(source), limit_s=_BUILD_S)
+        made.run("sh", "-ec", _BUILD, _pack_wheel(source), __version__, limit_s=_BUILD_S)
         (made.share / "base.tar").unlink()
         return made.share
 

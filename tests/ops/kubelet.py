@@ -9,12 +9,13 @@ import json
 import shutil
 from typing import Final
 
+from smtpraft._version import __version__
+
 from .containers import IMAGE
 from .internet import NEIGHBOUR, RESOLVER
 from .kubernetes import PROGRAMS, Kubernetes
 from .machine import Machine
 
-TAG: Final = "test"  # the kubelet would pull `latest`
 _CONTAINERD: Final = f"""\
 version = 2
 root = "/mnt/containerd"
@@ -22,7 +23,7 @@ state = "/run/cri"
 [grpc]
 address = "/run/cri/sock"
 [plugins."io.containerd.grpc.v1.cri"]
-sandbox_image = "localhost/pause:{TAG}"
+sandbox_image = "localhost/pause:{__version__}"
 disable_cgroup = true
 disable_apparmor = true
 restrict_oom_score_adj = true
@@ -68,9 +69,8 @@ touch /dev/kmsg
 """
 _START: Final = f"""\
 systemd-run -u cri -p Type=notify -p Delegate=yes containerd -c /etc/cri.toml
-printf 'FROM {IMAGE}\\nENTRYPOINT ["sleep", "infinity"]\\n' | docker build -t localhost/pause:{TAG} -
-docker tag {IMAGE} {IMAGE}:{TAG}
-docker save {IMAGE}:{TAG} localhost/pause:{TAG} | ctr -a /run/cri/sock -n k8s.io images import -
+printf 'FROM {IMAGE}\\nENTRYPOINT ["sleep", "infinity"]\\n' | docker build -t localhost/pause:{__version__} -
+docker save {IMAGE}:{__version__} localhost/pause:{__version__} | ctr -a /run/cri/sock -n k8s.io images import -
 iptables -P FORWARD ACCEPT
 mkdir /mnt/pod-logs
 systemd-run -u kubelet /mnt/kubelet --config /etc/kubelet.yaml --kubeconfig /etc/kubeconfig \

@@ -186,7 +186,7 @@ def test_a_kubelet_runs_the_relay(net: Internet, host: Machine) -> None:
     cluster = kubernetes.Kubernetes(net)
     kubelet.start(cluster, host, volume_count=3)
     (script,) = to_type("containers.md", "A relay in Kubernetes")
-    on_one_machine = f"sed 's/:latest/:{kubelet.TAG}/; s/topologyKey: .*/topologyKey: none/'"
+    on_one_machine = "sed 's/topologyKey: .*/topologyKey: none/'"
     cluster.type(script.replace("| kubectl apply", f"| {on_one_machine} | kubectl apply"))
     net.until(lambda: all(pod["status"].get("podIP") for pod in cluster.pods(3)))
     addresses = {pod["metadata"]["name"]: pod["status"]["podIP"] for pod in cluster.pods(3)}

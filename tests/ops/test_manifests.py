@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from smtpraft._version import __version__
 from tests.rig.programs import needed
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
@@ -40,6 +41,19 @@ def test_no_image_is_named_so_that_a_public_registry_would_serve_it() -> None:
     files = [*DEPLOY.glob("docker/**/*.yaml"), *DEPLOY.glob("kubernetes/*.yaml")]
     images = [name for file in files for name in re.findall(r"\bimage: (\S+)", file.read_text())]
     assert {name.partition("/")[0] for name in images} == {"localhost", "registry.invalid"}
+
+
+@pytest.mark.parametrize("name", ["smtpraft.yaml", "domain.yaml"])
+def test_kubernetes_runs_the_images_of_this_release(name: str) -> None:
+    """With `latest`, any restart of a pod could upgrade it."""
+    images = re.findall(r"\bimage: (\S+)", (DEPLOY / "kubernetes" / name).read_text())
+    assert {image.partition(":")[2] for image in images} == {__version__}
+
+
+@pytest.mark.parametrize("name", ["compose.yaml", "domain/compose.yaml"])
+def test_compose_builds_each_image_once(name: str) -> None:
+    services = documents(DEPLOY / "docker" / name)[0]["services"].values()
+    assert sorted(each["image"] for each in services if "build" in each) == sorted({each["image"] for each in services})
 
 
 def test_the_network_policy_admits_only_the_machines_of_the_nodes_to_lmtp_and_logins() -> None:
