@@ -20,7 +20,7 @@ smtpraft-sendmail, for a machine whose own programs send through it, instead of 
     /var/spool/smtpraft                        keeps what no node takes now; smtpraft-kept.path sends it later
 
 An upgrade leaves the nodes running on what they have loaded: the operator restarts them, one machine after the other.
-Reproducible as the wheels are: SOURCE_DATE_EPOCH, else the last commit's time.
+Reproducible as the wheels are: the only date in them is `source_epoch()`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from pathlib import Path
 from typing import Final
 
 from release.building import run_pip
-from release.wheels import DEBIAN_PYTHONS, DIST, LOCK, ROOT, TOOLS, Wrong, clean_environ, run
+from release.wheels import DEBIAN_PYTHONS, DIST, LOCK, ROOT, TOOLS, Wrong, clean_environ, run, source_epoch
 
 DEBIAN_PYTHON: Final = "/usr/bin/python3"
 UNITS: Final = (
@@ -49,6 +49,7 @@ UNITS: Final = (
     *("smtpraft-backup.service", "smtpraft-backup.timer"),
 )
 DOCUMENTATION: Final = "man:smtpraft(1) file:///usr/share/doc/smtpraft/html/index.html"
+EXAMPLES: Final = "usr/share/doc/smtpraft/examples"
 NOT_NEEDED: Final = ("bin", "apsw/sqlite_extra_binaries", "aiosmtpd/docs", "aiosmtpd/tests", "aiosmtpd/qa")
 PROGRAM: Final = """\
 #!/usr/bin/python3 -I
@@ -276,7 +277,7 @@ def furnish(tree: Path, version: str, epoch: str) -> None:
         (units / name).write_text(_unit(name))
     (tree / "etc/smtpraft").mkdir(parents=True)
     papers = tree / "usr/share/doc/smtpraft"
-    copy_examples(ROOT, papers / "examples")
+    copy_examples(ROOT, tree / EXAMPLES)
     write_manual(papers / "html", epoch)
     (papers / "NEWS.md").write_text((ROOT / "CHANGELOG.md").read_text("utf-8"))
     _gzip(papers / "NEWS.md")
@@ -340,7 +341,8 @@ def pack(tree: Path, control_text: str, scripts: dict[str, str], facts: dict[str
     files = sorted(path for path in tree.rglob("*") if path.is_file() and not path.is_symlink())
     for path in tree.rglob("*"):
         if not path.is_symlink():
-            executable = path.is_dir() or path == tree / "usr/bin/smtpraft"
+            is_script = path.is_relative_to(tree / EXAMPLES) and path.stat().st_mode & 0o100
+            executable = path.is_dir() or is_script or path == tree / "usr/bin/smtpraft"
             path.chmod(0o755 if executable else 0o644)
     if (spool := tree / "var/spool/smtpraft").is_dir():
         spool.chmod(0o1733)  # everybody adds, root alone sees and sends
@@ -393,7 +395,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=DIST, help="the folder for the packages; default: dist/")
     arguments = parser.parse_args()
     out = arguments.out.resolve()
-    epoch = os.environ.get("SOURCE_DATE_EPOCH") or run("git", "log", "-1", "--format=%ct").strip()
+    epoch = source_epoch()
     if shutil.which("dpkg-deb") is None:
         raise Wrong("deb: no dpkg-deb here; apt-get install dpkg")
     python = DEBIAN_PYTHONS.get(arguments.debian) or python_of_debian()

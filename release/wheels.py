@@ -42,7 +42,7 @@ from release.parts import EXTENSIONS, FORMATS, SHARED, compiled_modules
 ROOT: Final = Path(__file__).resolve().parents[1]
 DIST: Final = ROOT / "dist"
 LOCK: Final = ROOT / "release" / "requirements.txt"
-WANTED: Final = ("3.11", "3.12", "3.13")
+WANTED: Final = ("3.11", "3.12", "3.13", "3.14")
 DEBIAN_PYTHONS: Final = {"12": "3.11", "13": "3.13"}
 """The Python of each release of Debian."""
 ABI3_SINCE: Final = (3, 12)
@@ -105,6 +105,15 @@ def clean_environ() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith(("SMTPRAFT_", "PYTHON"))}
 
 
+def source_epoch() -> str:
+    """Return the date of the source, in seconds: SOURCE_DATE_EPOCH, or else the time of the last commit."""
+    if given := os.environ.get("SOURCE_DATE_EPOCH"):
+        return given
+    if (ROOT / ".git").exists():
+        return run("git", "log", "-1", "--format=%ct").strip()
+    return str(int((ROOT / "pyproject.toml").stat().st_mtime))  # all files of the source archive have that time
+
+
 def pythons() -> list[Python]:
     """Return the interpreters to build for: SMTPRAFT_PYTHONS, or what PATH and pyenv have of `WANTED`."""
     named = os.environ.get("SMTPRAFT_PYTHONS", "").replace(",", " ").split()
@@ -135,13 +144,13 @@ def pythons() -> list[Python]:
 
 
 def export(target: Path) -> None:
-    """Copy the project's files to `target`, without those that git ignores."""
+    """Copy the project's files to `target` with their modes, without those that git ignores."""
     files = run("git", "ls-files", "-co", "--exclude-standard").splitlines()
     for name in files:
         source = ROOT / name
         if source.is_file():
             (target / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, target / name)
+            shutil.copy(source, target / name)
         elif source.is_dir():  # git lists a link to a folder as one file
             shutil.copytree(source, target / name)
 
@@ -166,6 +175,7 @@ def make_sdist(work: Path, epoch: str) -> Path:
     target.parent.mkdir(exist_ok=True)
     with target.open("wb") as file, gzip.GzipFile("", "wb", fileobj=file, mtime=int(epoch)) as zipped:
         zipped.write(packed.getvalue())
+    check_archive(target)
     return target
 
 
@@ -298,6 +308,22 @@ def check_contents(wheel: Path) -> None:
             raise Wrong(
                 f"wheels: {wheel.name} needs a newer C library than 2.28: it would not install on older systems"
             )
+
+
+def check_archive(sdist: Path) -> None:
+    """Check that the source archive has every file of the repository, and that its scripts are executable.
+
+    Raises:
+        Wrong: with the files' names.
+    """
+    with tarfile.open(sdist) as archive:
+        modes = {member.name.partition("/")[2]: member.mode for member in archive}
+    tracked = run("git", "ls-files", ":!.ci", ":!.git*").splitlines()
+    needed = [name for name in tracked if (ROOT / name).exists()]
+    if missing := [name for name in needed if name not in modes]:
+        raise Wrong(f"wheels: the source archive lacks {', '.join(missing)}: see MANIFEST.in")
+    if changed := [name for name in needed if (modes[name] ^ (ROOT / name).stat().st_mode) & 0o100]:
+        raise Wrong(f"wheels: the source archive has changed the mode of {', '.join(changed)}")
 
 
 def check_all(files: Sequence[Path]) -> None:
@@ -472,12 +498,7 @@ def check_lists(epoch: str) -> None:
         (sdist,), (wheel,) = work.glob("*.tar.gz"), work.glob("*.whl")
         check_contents(wheel)
         run(TOOLS / "check-wheel-contents", wheel)
-        with tarfile.open(sdist) as archive:
-            packed = {name.partition("/")[2] for name in archive.getnames()}
-    needed = {source for part in EXTENSIONS for source in part.includes}
-    needed |= set(run("git", "ls-files", "smtpraft", "release", "tests", "docs").splitlines())
-    if missing := sorted(name for name in needed - packed if (ROOT / name).exists()):
-        raise Wrong(f"wheels: the source archive lacks {', '.join(missing)}: see MANIFEST.in")
+        check_archive(sdist)
 
 
 def digest(path: Path) -> str:
@@ -501,7 +522,9 @@ def main() -> int:
     kind.add_argument("--for-debian", action="store_true", help="require the Python of each Debian release")
     arguments = parser.parse_args()
     began = time.monotonic()
-    epoch = os.environ.get("SOURCE_DATE_EPOCH") or run("git", "log", "-1", "--format=%ct").strip()
+    if not (ROOT / ".git").exists():
+        raise Wrong("wheels: run this in a git clone. In the source archive, use `pip wheel .` or `make deb`")
+    epoch = source_epoch()
     if arguments.lists:
         check_lists(epoch)
         say(f"parts, source archive and plain wheel are whole ({time.monotonic() - began:.0f} s); nothing was compiled")

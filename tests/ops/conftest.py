@@ -11,10 +11,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
+from unittest.mock import patch
 
 import pytest
 
+from release import wheels
 from tests.manual import to_type
+from tests.rig.debian_releases import build_on
 from tests.rig.programs import fetching, needed
 
 from . import containers
@@ -53,7 +56,7 @@ def _only_builder() -> Iterator[None]:
         yield
 
 
-def plain_package(variable: str, source: Path, directory: Path, *options: str) -> Path:
+def plain_package(variable: str, source: Path, directory: Path) -> Path:
     """Return the package that the environment names, or else make one of `source` that ends up in `directory`."""
     if given := os.environ.get(variable):
         return Path(given)
@@ -63,19 +66,23 @@ def plain_package(variable: str, source: Path, directory: Path, *options: str) -
         [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", directory, source], env=environ, check=True
     )
     (wheel,) = directory.glob("*.whl")
-    subprocess.run(
-        [sys.executable, "-m", "release.deb", "--wheel", wheel, *options], cwd=source, env=environ, check=True
-    )
+    subprocess.run([sys.executable, "-m", "release.deb", "--wheel", wheel], cwd=source, env=environ, check=True)
     (package,) = directory.glob("smtpraft_*.deb")
     return package
 
 
 @pytest.fixture(scope="session")
 def package_13(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The package for Debian 13: SMTPRAFT_DEB_13 in the environment, else made of this tree, in pure Python."""
-    directory = tmp_path_factory.mktemp("debian-13")
-    with _only_builder():
-        return plain_package("SMTPRAFT_DEB_13", ROOT, directory, "--debian=13", f"--out={directory}")
+    """The package for Debian 13: SMTPRAFT_DEB_13 in the environment, else compiled there from the source archive."""
+    if given := os.environ.get("SMTPRAFT_DEB_13"):
+        return Path(given)
+    if os.geteuid() != 0 or not (ROOT / ".git").exists():
+        pytest.skip("it takes root, and a git clone")
+    with patch.dict(os.environ, fetching(), clear=True):  # the build gets setuptools and Cython
+        archive = wheels.make_sdist(tmp_path_factory.mktemp("debian-13"), wheels.source_epoch())
+    build_on(13, archive.parent, f"tar -xf {archive.name} --strip-components=1; make deb")
+    (made,) = archive.parent.glob("dist/smtpraft_*.deb")
+    return made
 
 
 @pytest.fixture(scope="module")

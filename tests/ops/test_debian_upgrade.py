@@ -1,6 +1,6 @@
 """Machines with the package of the previous release get this one, and then Debian 13 from a mirror on their disk.
 
-The previous package and the one for Debian 13 have no compiled modules, which would take minutes to build.
+The previous package has no compiled modules, which would take minutes to build.
 """
 
 from __future__ import annotations
