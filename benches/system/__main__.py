@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import budget, builds, connections, debian, document, peers, tls
+from benches.system.document import FIGURES
 from benches.system.realmail import suite as realmail
 from benches.system.realmail import tables
 from benches.system.realmail.rounds import ROWS
@@ -19,7 +20,6 @@ from smtpraft.tools.bench import figures as kept
 from smtpraft.tools.bench.run import SUITES, choose, run, show
 from smtpraft.tools.bench.targets import check_target, rows
 
-FIGURES: Final = Path("benches/figures.json")
 ALL: Final = {
     "real": realmail.measure,
     "rules": realmail.measure_rules,

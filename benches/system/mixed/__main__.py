@@ -56,11 +56,13 @@ def main() -> int:
 
 
 def write(page: Path, figures: kept.Figures) -> None:
-    """Put the tables into the manual and `benches/README.md`. They leave out the other build."""
+    """Put the tables into the manual and both READMEs. They leave out the other build."""
     ours = {name: values for name, values in figures.values.items() if not name.startswith("before.")}
     figures = replace(figures, values=ours)
     if headlines := document.markdown(tables.headlines(figures)):
         document.fill(page, "mixed", headlines)
+    if tables.speed_rows(figures):
+        document.write_speed(page, mixed=figures)
     facts = "".join(f"- {name}: {value}\n" for name, value in figures.facts.items() if name in _FACTS)
     facts += "".join(f"- **{warning}**\n" for warning in dict.fromkeys(figures.warnings))
     details = [document.markdown(table(figures)) for table in (tables.waits, tables.costs)]
@@ -131,7 +133,7 @@ def _arguments() -> argparse.Namespace:
     add("--logs", type=Path, metavar="FOLDER", help="keep the servers' logs in this folder")
     add("--output", type=Path, metavar="FILE", help="save the figures after each run; the file keeps its other rows")
     add("--read", type=Path, metavar="FILE", help="read figures instead of measuring")
-    add("--write", type=Path, metavar="PAGE", help="update the tables of this page and of benches/README.md")
+    add("--write", type=Path, metavar="PAGE", help="update the tables of this page and of the READMEs")
     arguments = parser.parse_args()
     arguments.systems = arguments.systems or [name for name in tables.SYSTEMS if name != "before" or arguments.against]
     if "before" in arguments.systems and not arguments.against:

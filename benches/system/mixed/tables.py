@@ -11,7 +11,7 @@ from typing import Final
 
 from benches.system.mixed.loads import LOADS
 from benches.system.mixed.tally import OtherMail
-from benches.system.realmail.tables import Table
+from benches.system.realmail.tables import Table, faster
 from smtpraft.tools.bench.figures import Figures
 
 WORKERS: Final = 2
@@ -43,6 +43,16 @@ def headlines(figures: Figures) -> Table:
         if len(pair) == 2:
             lines.append([f"`{name}`: {load.label}", *(_wait(run, "p99_s") for run in pair), *map(_duration, pair)])
     return ["load", "other mail, p99 (s): smtpraft", "Postfix", "the load: smtpraft", "Postfix"], lines
+
+
+def speed_rows(figures: Figures) -> list[list[str]]:
+    """Return the README's row, if both systems have run the newsletter. A mere bound on a wait names no winner."""
+    pair = [run for system in ("smtpraft", "postfix") if (run := _runs(figures).get(("newsletter", system)))]
+    if len(pair) < 2:
+        return []
+    ours, theirs = (median(run["p99_s"]) for run in pair)
+    winner = "" if any(any(run["other_missing"]) for run in pair) else faster(theirs / ours)
+    return [["deliver other mail during a newsletter, p99", *(f"{_wait(run, 'p99_s')} s" for run in pair), winner]]
 
 
 def waits(figures: Figures) -> Table:

@@ -13,12 +13,10 @@ Table = tuple[list[str], list[list[str]]]
 
 PER_MACHINE: Final = "Postfix's CPU ÷ our busiest node's"
 MODEL_CPU: Final = "the model's cpu"
-README_CORES: Final = "4"
-WORKERS_GAIN: Final = 1.2  # the README names workers only if they gain more than runs vary
 
 _SYSTEMS: Final = {"smtpraft": "smtpraft, three nodes", "before": "the other build", "postfix": "Postfix"}
 _HEADLINES: Final = {
-    "mx.rate": "`mx`: incoming mail, with one new TLS session per message (messages/s)",
+    "mx.rate": "`mx`: incoming mail, a new TLS session each, no sender checks (messages/s)",
     "mx-clear.rate": "`mx-clear`: the same without TLS (messages/s)",
     "rspamd.rate": "`rspamd`: `mx-clear` through rspamd (messages/s)",
     "sender-checks.rate": "`sender-checks`: `mx-clear` with SPF, DKIM and DMARC (messages/s)",
@@ -31,7 +29,8 @@ _HEADLINES: Final = {
     "sendmail.p50_ms": "`sendmail`: one call (ms)",
 }
 _SPEED: Final = {
-    "mx.rate": "receive from other servers, with TLS",
+    "mx.rate": "receive with TLS, without SPF, DKIM and DMARC checks",
+    "sender-checks.rate": "receive with these checks, without TLS",
     "submission.rate": "sign and send for users",
     "relay.rate": "relay for programs",
     "single.from_mail_p50_ms": "deliver a lone message, from `MAIL`",
@@ -82,27 +81,23 @@ def keyed(figures: Figures) -> Table:
 
 
 def speed(figures: Figures) -> Table:
-    """Return the README's short form of the headlines. Each comparison names its winner. The model gives only rates."""
+    """Return the README's short form of the headlines. Each comparison names its winner."""
     lines = []
     for figure, label in _SPEED.items():
         if medians := _medians(figures, figure):
             ours, theirs, ratio = medians
-            best = "no estimate"
             if figure.endswith(".rate"):
-                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", _faster(ratio)]
-                row, counts = figure.removesuffix(".rate"), model.APART[README_CORES].workers
-                if found := {n: median(each) for n in counts if (each := _modelled(figures, row, README_CORES, n))}:
-                    workers = max(found, key=lambda n: found[n] / (WORKERS_GAIN if n else 1))
-                    best = _faster(found[workers]) + " with workers" * bool(workers)
+                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", faster(ratio)]
             else:
                 ours, theirs = round(ours, 1), round(theirs, 1)  # so that the difference is that of the cells
                 winner = "smtpraft" if ours < theirs else "Postfix"
                 cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{winner}, by {abs(ours - theirs):.1f} ms"]
-            lines.append([label, *cells, best])
-    return ["Messages", "Three nodes", "One Postfix", "Faster", f"Estimate with {README_CORES} cores per server"], lines
+            lines.append([label, *cells])
+    return ["Messages", "Three nodes", "One Postfix", "Faster"], lines
 
 
-def _faster(ratio: float) -> str:
+def faster(ratio: float) -> str:
+    """Return the winner and its lead. `ratio` is our speed ÷ Postfix's."""
     return f"smtpraft, {ratio:.1f}x" if ratio >= 1 else f"Postfix, {1 / ratio:.1f}x"
 
 

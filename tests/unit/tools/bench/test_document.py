@@ -72,10 +72,20 @@ def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) 
     assert "| 2 | 0 | 610 | 49 | 3,100 |" in re.sub(" +", " ", page.with_name("scaling.md").read_text("utf-8"))
     assert "80 (10 to 90)" in (tmp_path / document.DETAILS).read_text("utf-8")
     speed = re.sub(" +", " ", readme.read_text("utf-8"))
-    assert "| 80/s | 20/s | smtpraft, 3.0x | smtpraft, 1.5x |" in speed
-    assert "| 3.0 ms | 2.0 ms | Postfix, by 1.0 ms | no estimate |" in speed
+    assert "| 80/s | 20/s | smtpraft, 3.0x |\n" in speed
+    assert "| 3.0 ms | 2.0 ms | Postfix, by 1.0 ms |\n" in speed
     assert "from `MAIL` | 3.5 ms | 4.0 ms | smtpraft, by 0.5 ms |" in speed
     assert "| 777 | 777 | 1.00 | 1.00 |" in re.sub(" +", " ", page.read_text("utf-8"))
+
+
+def test_the_readme_has_the_saved_figures_of_real_and_of_mixed_mail(page: Path, tmp_path: Path) -> None:
+    for file in (document.FIGURES, document.MIXED_FIGURES):
+        (tmp_path / file).write_bytes((ROOT / file).read_bytes())
+    readme = tmp_path / "README.md"
+    readme.write_text("<!-- speed -->\n<!-- /speed -->\n")
+    document.write_speed(page)
+    assert "during a newsletter" in readme.read_text("utf-8")
+    assert readme.read_text("utf-8") in (ROOT / "README.md").read_text("utf-8")
 
 
 def test_a_load_that_was_compared_with_others_has_no_second_figure() -> None:

@@ -130,13 +130,12 @@ def test_postfix_is_compared_with_the_busiest_node() -> None:
 
 
 def test_the_model_is_compared_with_postfix_within_each_round_and_only_where_it_ran() -> None:
-    values = {"smtpraft.real.mx.rate": [1.0], "postfix.real.mx.rate": [1.0]}
+    values = {"smtpraft.real.mx.rate": [1.0], "postfix.real.mx.rate": [2.0]}
     values |= {"postfix.model.mx.4.rate": [100.0, 200.0, 400.0], "workers0.model.mx.4.rate": [90.0, 400.0, 200.0]}
     assert tables.by_cores(Figures(values=values))[1] == [["`mx`", "", "0.9", ""]]
-    assert tables.speed(Figures(values=values))[1][0][-1] == "Postfix, 1.1x"
     values["workers2.model.mx.4.rate"] = [150.0, 300.0, 600.0]
     assert tables.by_cores(Figures(values=values))[1][1] == ["`mx`, 2 workers", "", "1.5", ""]
-    assert tables.speed(Figures(values=values))[1][0][-1] == "smtpraft, 1.5x with workers"
+    assert tables.speed(Figures(values=values))[1][0][1:] == ["1/s", "2/s", "Postfix, 2.0x"], "the README has no model"
     for setup, ours in {"measured": 200.0, "shared": 240.0}.items():
         values |= {f"workers0.model.mx.{setup}.rate": [ours], f"postfix.model.mx.{setup}.rate": [100.0]}
     assert tables.model_check(Figures(values=values))[1] == [["mx", "2.00", "2.40", "1.20"]]
