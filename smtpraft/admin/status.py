@@ -93,7 +93,10 @@ class ProbeHandlers(Handlers):
 
     @get("/readyz", AccessRole.NOBODY, answers={200: TEXT, 503: TEXT})
     async def get_ready(self, query: ReadyQuery) -> web.Response:
-        """Check that this node would accept a message now. Without room and not-draining, only quorum is checked."""
+        """Check that this node would accept a message now.
+
+        If `exclude` names exactly `room` and `not-draining`, the node checks only `quorum`.
+        """
         excluded = set(query.exclude)
         if excluded == _MAJORITY_PROBE:
             excluded = CHECKS.keys() - {"quorum"}

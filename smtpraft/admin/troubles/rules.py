@@ -435,7 +435,7 @@ def _losses(facts: ClusterFacts) -> Iterator[TroubleView]:
         yield TroubleView(
             "lost",
             _WARNING,
-            "Mail from strangers failed, and no sender could be told: it is not kept",
+            "Mail from strangers failed, and was dropped because it could not be returned",
             [f"{_count(of_strangers.messages, 'message', 'messages')} so far.", *_last(of_strangers)],
             f"If a relay refuses the sender, {_SEND_AS}. If the senders are forged, refuse their mail when it arrives: "
             "see `smtp.recipients`, and the filters. This ends an hour after the last such message.",
@@ -456,12 +456,13 @@ def _routine_losses(facts: ClusterFacts) -> Iterator[TroubleView]:
     why = "Such mail was only forwarded, or had a wrong address and a local sender without a mailbox."
     remedy = "A rule that discards the mail for a sender such as `noreply@` also takes its notifications."
     if kept.messages:
-        title = f"{_count(kept.messages, 'message', 'messages')} failed, and no sender reads that: kept for a week"
+        count = _count(kept.messages, "forwarded or misaddressed message", "forwarded or misaddressed messages")
+        title = f"{count} failed: kept for a week"
         yield TroubleView(
             "kept", _NOTICE, title, [why, *_last(kept)], f"See `smtpraft queue list --state kept`. {remedy}"
         )
     for gone, title in (
-        (losses.dropped_routine, "Kept mail that no sender asks for was deleted"),
+        (losses.dropped_routine, "Forwarded or misaddressed mail was kept, and is now deleted"),
         (
             losses.of_strangers_routine,
             "Forwarded or misaddressed mail failed, and no sender could be told",

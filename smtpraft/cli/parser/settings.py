@@ -118,7 +118,8 @@ def _changing(actions: Commands) -> None:
         "replace the document with a file",
         *(remote, _dry_run, _force, _message),
         details="It prints the difference, or `unchanged`. A setting that the file lacks gets its default. "
-        "To drop a domain, add --force. `smtpraft config show` with --document prints a file to begin with.",
+        "Dropping a domain needs --force if it has accounts or waiting mail, but not if it has only aliases. "
+        "`smtpraft config show` with --document prints a file to begin with.",
         examples=["smtpraft config apply document.toml --dry-run"],
     ).add_argument("file", metavar="FILE", type=named, help="the document in TOML; - is stdin")
 
