@@ -24,7 +24,7 @@ from smtpraft.config import SECTIONS, SETTINGS, Config, Setting
 
 PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "settings.md"
 ROUTES_PAGE: Final = PAGE.with_name("api-routes.md")
-LIMITS_PAGES: Final = (PAGE.with_name("limits.md"), PAGE.with_name("all-limits.md"))
+LIMITS_PAGE: Final = PAGE.with_name("all-limits.md")
 MARK: Final = "<!-- the rest is written by python -m release.reference -->\n"
 HEAD: Final = "| Setting | Default | Range | Of | Reload | Meaning |\n|---|---|---|---|---|---|\n"
 NO_BOUND: Final = 1 << 40  # a maximum this high is shown as no maximum
@@ -182,7 +182,7 @@ def main() -> int:
     for page, rewrite in (
         (PAGE, rewritten),
         (ROUTES_PAGE, routes_rewritten),
-        *((page, limits_rewritten) for page in LIMITS_PAGES),
+        (LIMITS_PAGE, limits_rewritten),
         (command_list.PAGE, command_list.rewritten),
         (command_list.POSTFIX_PAGE, command_list.postfix_rewritten),
     ):

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 ROOT: Final = Path(__file__).parents[1]
 README: Final = "../README.md"
 PAGES: Final = (README, *sorted(page.name for page in ROOT.glob("docs/*.md")))
-MOVED: Final = ("monitoring.md",)
+MOVED: Final = ("limits.md", "monitoring.md")
 """Pages that only say where their subject is: earlier releases point to them."""
 
 TASK_PAGES: Final = (
@@ -67,7 +67,7 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
     "relay.md": {
         **dict.fromkeys(("1. Start the first node", "2. Add the other two", "3. Admit your programs"), _RELAY),
         **dict.fromkeys(("4. Send a message", "5. Lose a machine"), _RELAY),
-        **dict.fromkeys(("Send through your provider", "Passwords of relays"), _PROVIDER),
+        "Send through your provider": _PROVIDER,
         "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
     },
     "programs.md": {

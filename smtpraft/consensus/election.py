@@ -1,4 +1,10 @@
-"""Leader election by majority vote (Raft §5.2, §5.4.1; pre-vote: thesis §9.6)."""
+"""Leader election by majority vote (Raft §5.2, §5.4.1; pre-vote: thesis §9.6).
+
+If two nodes start a pre-vote at the same time, one withdraws. The node with the more up-to-date log continues. If the
+logs are equal, the node with the lower id continues. In a three-node cluster, this rule prevents a split vote after the
+leader's process dies. After a leader falls silent, the vote can still split if a disk write delays a node's reply. In
+larger clusters, it can split after either kind of failure. A split vote costs one election timeout.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,10 @@ has to wait, the senders take turns (`Turns`).
 
 So nothing is set aside in advance, and nobody has to say which mail is bulk. Network switches share their buffers in
 this way, by the name of dynamic thresholds.
+
+Senders take turns to connect, for a connection to a busy server, for memory, and to be loaded from disk. Domains that
+have just taken mail count as a second route for connections, so a sender's silent domains do not stop them. DNS queries
+are limited by their sender's connections; one that stays unanswered soon stops counting against the others.
 """
 
 from __future__ import annotations

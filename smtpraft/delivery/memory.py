@@ -3,6 +3,10 @@
 Small, medium and large texts have a limit each, shared by the rule of `fairness`. So attachments do not delay even
 their own sender's notes, and no text is large enough to take what the rule leaves for others. Except for small texts,
 the destination counts as a third name, so that a server that hangs does not take the whole share.
+
+A text is read once a session is open. It is converted once for all domains, and once more in each worker. The fast path
+copies small texts instead, as long as there are few connections. With `send_as`, the text is also read briefly before
+connecting, to find loops, and each attempt rewrites its header.
 """
 
 from __future__ import annotations

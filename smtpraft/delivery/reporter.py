@@ -5,6 +5,10 @@ it in the sandbox and signs it. It is then proposed in the same command as the r
 
 A delivery that is not recorded may be repeated, so it waits neither for the rest of its attempt nor for a notification
 about other recipients. It waits for its own notification, but not beyond the node's stop.
+
+A node proposes its results when it has collected 32 of them, or after 50 ms at most. While a result has been
+uncommitted for half a lease, it proposes all waiting results at once, because they may reach the log even though the
+node sees no commit.
 """
 
 from __future__ import annotations

@@ -4,6 +4,16 @@
 
 An ordinary change closes the gate for a moment, so a closing begins as a pause: clients wait, and the node stays ready.
 No delivery begins in either state. `smtp.gate` has the effect on sessions, and `control.reassignment` gives mail away.
+
+If the node stalls, its workers close the gate themselves when the confirmation expires. If the node has lost the
+majority or its disk is full, it refuses MAIL at once, without making the client wait.
+
+A node that runs from files also uses the gate, if it has a cluster secret: someone might run `config adopt` while it is
+away. The gate closes at startup and after 3 s without a majority, until the next confirmation.
+
+An SMTP session picks up the newest settings at each MAIL. If settings change during a transaction, any 5xx reply
+becomes `451`. The message is signed with the keys in force at its final dot. When a route, password or TLS setting
+changes, the node opens new outgoing connections.
 """
 
 from __future__ import annotations

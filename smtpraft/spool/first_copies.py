@@ -8,6 +8,9 @@ entry before the message's will add it:
 
 Invariant: whatever is in doubt waits for the database. So an unapplied entry counts even if the queue will skip, refuse
 or hold its message, and a row counts even if it has expired. Event loop thread only.
+
+A fingerprint enters memory before its row is written, and leaves after the row's removal is committed, so a rollback
+loses none. A start and a snapshot load them anew.
 """
 
 from __future__ import annotations

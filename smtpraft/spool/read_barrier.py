@@ -1,4 +1,10 @@
-"""Says which commands every node must have applied before it handles more mail. Any command not listed here is one."""
+"""Says which commands every node must have applied before it handles more mail. Any command not listed here is one.
+
+With its answer to a read, the leader names the last committed entry that is *binding*: it changes the document,
+secrets, keys, accounts, aliases or lists, or it holds, deletes or suspends mail. Confirmations, logins and checks of
+recipients wait only for that entry. So a node that lags behind a large message is slow, but takes mail. If a binding
+entry follows that message, the node stops until it has applied the entry.
+"""
 
 from __future__ import annotations
 

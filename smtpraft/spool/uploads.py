@@ -5,6 +5,8 @@ the nodes: it starts small, grows while chunks commit about as fast as the faste
 
 A chunk counts as done at its commit, because a proposer that waits for the queue forces a transaction for each batch.
 Only the last chunk waits to be applied, so that a node whose queue is stalled can still refuse the message safely.
+
+The chunks of an abandoned message are discarded later.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ def is_missed(made: Rack, node: str) -> bool:
 
 def upgrade_smtpraft(made: Rack, mail: SteadyMail, package: Path) -> None:
     """All machines get the package first, and restart later. The second loses power before its package is set up."""
-    check, restart = to_type(OPERATIONS, "Upgrade")
+    _hold, check, restart, _finish = to_type(OPERATIONS, "Upgrade")
     for number in (1, 2, 3):
         hand_over(package, made[number])
     for number in (1, 3):

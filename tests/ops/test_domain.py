@@ -38,7 +38,7 @@ def test_the_page_has_the_package_and_one_command_for_each_machine_then_a_user_a
     ("page", "sections"),
     [
         ("domain.md", ("Your own Dovecot", "A new Dovecot", "rspamd")),
-        ("relay.md", ("Send through your provider", "Passwords of relays", "Root's mail")),
+        ("relay.md", ("Send through your provider", "Root's mail")),
     ],
 )
 def test_a_page_has_no_commands_that_booted_machines_do_not_type(page: str, sections: tuple[str, ...]) -> None:

@@ -206,7 +206,7 @@ def test_mail_for_root_reaches_its_alias(installed: Domain, name: str) -> None:
 def test_the_route_and_the_password_of_a_provider_reach_the_other_nodes(installed: Domain) -> None:
     """integration/node/test_secrets_nodes.py logs in with such a password."""
     (route,) = to_type("relay.md", "Send through your provider")
-    (change,) = to_type("relay.md", "Passwords of relays")
+    change = f"{route.splitlines()[0]}\nsmtpraft secret list\n"
     installed.type("mx1", route, given="the first password\n")
     assert installed.type("mx2", change, given="the second password\n").endswith("relay  *\n")
     shown = installed.type("mx3", "smtpraft config show")

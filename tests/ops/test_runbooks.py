@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 from collections.abc import Callable
@@ -63,8 +64,9 @@ def start_folders(made: Rack) -> None:
     made.type(1, ALL_UP)
 
 
-def upgrade(made: Rack, check: str, restart: str) -> None:
+def upgrade(made: Rack, hold: str, check: str, restart: str, finish: str) -> None:
     """The package replaces itself under the running node. test_upgrade.py begins with the earlier releases."""
+    made.type_block(hold)
     for number in (1, 2, 3):
         shutil.copytree(made.image.share, made[number].share, dirs_exist_ok=True)
         unit = f"smtpraft@node-{number}"
@@ -73,6 +75,13 @@ def upgrade(made: Rack, check: str, restart: str) -> None:
         assert made[number].shown(unit, "MainPID") == before
         made.type(number, restart)
         assert made[number].shown(unit, "MainPID") != before
+    assert _level_hold(made) is not None
+    made.type_block(finish)
+    assert _level_hold(made) is None
+
+
+def _level_hold(made: Rack) -> int | None:
+    return json.loads(made[1].type("smtpraft status -w json"))[0]["status"]["level_hold"]
 
 
 def change_secret(made: Rack, register: str, finish: str) -> None:

@@ -25,11 +25,10 @@ def test_the_routes_are_as_make_docs_writes_them() -> None:
 
 
 def test_the_limits_are_as_make_docs_writes_them() -> None:
-    for path in reference.LIMITS_PAGES:
-        page = path.read_text("utf-8")
-        stale = re.sub(r"\d+ MiB <!--", "77 MiB <!--", page)
-        assert stale != page
-        assert reference.limits_rewritten(stale) == page, "make docs"
+    page = reference.LIMITS_PAGE.read_text("utf-8")
+    stale = re.sub(r"\d+ MiB <!--", "77 MiB <!--", page)
+    assert stale != page
+    assert reference.limits_rewritten(stale) == page, "make docs"
 
 
 def test_a_setting_without_a_docstring_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -157,6 +157,12 @@ def test_the_heading_that_a_released_message_names_exists() -> None:
     assert "access-to-key-files" in anchors(ROOT / "docs/operations.md")
 
 
+def test_no_runbook_deletes_a_data_directory() -> None:
+    """It may hold the only copy of acknowledged mail."""
+    for page in ("files.md", "operations.md", "troubleshooting.md"):
+        assert not re.search(r"\brm -\w*r", read(page)), page
+
+
 def test_the_readme_links_every_page() -> None:
     assert set(re.findall(r"\]\(docs/([\w-]+\.md)", read(README))) == set(PAGES) - {README, *MOVED}
 

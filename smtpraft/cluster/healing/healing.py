@@ -9,6 +9,10 @@ A node only ever condemns itself. In a dispute it gives its state to nobody: a c
 vote against the only right one. Nor does a leader's snapshot replace its state before a copy is safe.
 
 A machine that cannot verify itself is not rebuilt: if outvoted, its node only stops.
+
+A node asks for the members' digests when it sees a different one. It also asks after each pass of the scrub, because an
+idle cluster does not reach the next comparison. It keeps at most three copies of outvoted states, and never deletes
+one. With a wrong total at a start, or without peers, it first tries to replay a complete log.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ the snapshot: without this node's log, there may be no leader. The damaged state
 arrived. The log must hold the snapshot's last entry, and keeps the entries after it (Raft §7).
 
 If no snapshot comes, the node may take its own state back: `reinstatement.py` says when.
+
+A node that is outvoted again within an hour does not replay its log, because the log itself may differ. If all other
+members run a release below level 5, the node must set its log aside to get a snapshot. It then abstains until it has
+caught up.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ For Raft, taking a state back is a restart: no entry or vote depends on it. So `
 a rebuild is not carried out, and nothing is lost.
 
 The reasons are stored with the verdict (`StateDamaged.note`), and earlier releases have written the same words.
+
+The cluster is *stuck* if for two seconds nobody sends a snapshot, and a majority either waits too, or answers and has
+no leader.
 """
 
 from __future__ import annotations

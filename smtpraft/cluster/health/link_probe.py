@@ -3,6 +3,10 @@
 Heartbeats are small, so they pass a link with a wrong MTU, or a very slow one, while entries do not. A missing
 acknowledgement proves nothing either: at 2 Mbit/s, one entry can take 4 s. So the test counts bytes. A direction that
 has not passed yet gets padding, because otherwise an idle direction could not be told from a broken one.
+
+Each leader tests its own links when an entry or a proposal has waited for half a second. A link gets more than 2 s if
+the election timeout is long, or if the leader's own link seems full. If all links fail, the nodes lead in turn, and all
+report that no mail is accepted.
 """
 
 from __future__ import annotations

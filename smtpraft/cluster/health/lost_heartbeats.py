@@ -6,6 +6,8 @@ can take several election timeouts. Entries prove contact too, but one frame of 
 So while heartbeats are overdue, part of a frame counts: the core gets a duplicate of an earlier heartbeat or response,
 as a network may deliver one. That only postpones an election or a step-down. The time of the last contact, on which
 leases and reads depend, stays as it is. Event loop thread only; times are monotonic seconds.
+
+The postponement ends four election timeouts after the last contact on a follower, and slightly later on a leader.
 """
 
 from __future__ import annotations

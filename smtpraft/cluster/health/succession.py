@@ -2,6 +2,15 @@
 
 A fault never forbids a node to lead: it earns a `Penalty`. A leader cannot see who is barred, so it asks each voter
 in turn: a *round*. None of this affects safety. Event loop thread only; times are monotonic seconds.
+
+A node campaigns later, and ranks lower as a successor, if its disk is full, it is stalled, or it has just given up
+leading. It refuses to lead only after `leader step-down`, while its log has no room for a vote, or while a write
+*hangs*: it takes 1.5 election timeouts, and four times as long as usual. A hang counts only against a disk that is four
+times as fast, because shared storage may pause all disks.
+
+A leader steps down if no follower can get its last entries: its link is bad, or nothing has committed since it last
+asked them to take over. The followers then drop the appends that still drain from a bad link, because each would put
+off the election.
 """
 
 from __future__ import annotations

@@ -38,6 +38,9 @@ A member of another cluster is refused only after its proof, so that the accepto
 
 This module does no I/O and reads no clock: `receive(bytes)` returns the bytes to send. The caller owns the connection
 and the deadline.
+
+A member that was down may not know that a new node was admitted. The new node proves its admission by presenting that
+member's directory id. Directory ids are stored in the Raft log, and only admitted nodes receive that log.
 """
 
 from __future__ import annotations

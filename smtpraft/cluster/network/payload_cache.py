@@ -10,6 +10,9 @@ Invariant: the leader leaves a body out once for each time that it was told of t
 An append whose body has not come waits briefly, and later appends wait behind it. Then all are dropped, as a network
 may drop them, and the follower sends MISS. The leader probes at once, and passes the MISS on to the other followers.
 They send that node no bodies for a while, and for twice as long each time. Event loop thread only.
+
+A follower caches each body of 8 KiB or more that it forwards. It sends those of a batch to the followers near it if
+they total at least 32 KiB.
 """
 
 from __future__ import annotations

@@ -15,6 +15,9 @@ The transport refuses unauthenticated peers (`handshake.py`) and oversized frame
 still in their handshake. Its buffers are bounded: when one is full, `send` returns False and sends nothing. Frames can
 be lost when a connection goes down, which Raft tolerates, but one channel never duplicates or reorders them. The
 transport does not interpret frames. `switchboard.py` has the methods that send and receive them.
+
+To limit the load from unauthenticated peers, a node runs only one step of one handshake in each pass of the event loop.
+Hosts with few connections are served first.
 """
 
 from __future__ import annotations

@@ -15,6 +15,11 @@ A state that its node has set aside counts too. Of a state that is damaged, or t
 machine saves what is intact in any survivor, and names the rest.
 
 It cannot be known which acknowledged messages only the lost nodes had.
+
+For the mail queue, databases without a log give accounts, keys, settings, and the mail that a node had copied from its
+log; the other waiting messages are listed with sender and recipients. Damaged databases give the intact rows of the
+furthest, completed from the others. A compacted log without a database gives its mail, some of which may be delivered
+again, and the range of ids before it is listed as lost.
 """
 
 from __future__ import annotations

@@ -1,6 +1,13 @@
 """Decides whose fault a broken session is: an address's, a sender's, a server's or the destination's. No I/O.
 
 One failure affects only its own message. Three in a row are a pattern: docs/failures.md, "Broken sessions".
+The first row that fits the three messages decides:
+
+    one gets no reply to MAIL, or X.3.Z there without its sender's name    the server
+    all fail at MAIL                    their sender if they have the same one, otherwise the server
+    all have the same recipient         the recipient
+    all get no reply to RCPT            the server
+    any others                          the sender if they come from one domain, otherwise the server
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Both are counted by the minute. The *window* is the newest minutes, until they cover five minutes and 30 recipients, but
 at most 24 hours. So a busy route is judged quickly, and a quiet one by enough mail. No I/O; the caller passes the time.
+
+An attempt counts for the minute in which it began. At a server that is down, it counts for the minute in which its mail
+was accepted.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ A peer's query `PROBE` names a recipient, never a server. The node that probes f
 and connects by its own rules about source addresses, private addresses and TLS.
 
 A probe can take longer than a query may. So the answer is `PENDING` at first, and the result waits for the next query.
+
+A node without a free connection slot uses the next session that it opens there for mail.
 """
 
 from __future__ import annotations

@@ -11,6 +11,14 @@ probe for each failed attempt, and no log entry.
 Invariant: a message moves only while it has no attempt running or unrecorded, and gets none until the move is applied.
 
 Mail does not go round in circles: a node that has failed at a destination takes no mail for it for `REST_S`.
+
+This node's first probe must get a session within 2 s plus twice the peer's time. Each later one may last until the next
+is due, because a server may be slow for one address alone. Sessions that were open when the way was lost are ended
+after a minute of silence, unless they await the reply to a final dot. That wait lasts 10 minutes, because ending it
+sooner could deliver the message twice.
+
+A message moves only if all its open recipients lack a way out, and is then due at once. Mail without a way out expires
+only after a peer has probed, or if no other node is able to.
 """
 
 from __future__ import annotations

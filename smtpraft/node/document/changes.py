@@ -1,4 +1,9 @@
-"""Makes the changes of the document that an operator asks of this node. Any node can, also one that cannot use it."""
+"""Makes the changes of the document that an operator asks of this node. Any node can, also one that cannot use it.
+
+The DRAFT entry stores the new text, and the ACTIVATE entry puts it into effect, unless someone else has changed the
+document meanwhile. If the outcome of ACTIVATE is unknown, this node proposes an ABANDON entry. If that commits first,
+ACTIVATE has no effect. A change does not wait for the confirmation of a node that was just removed to expire.
+"""
 
 from __future__ import annotations
 

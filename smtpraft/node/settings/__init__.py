@@ -1,1 +1,6 @@
-"""A node's settings: loading and checking them, advice, reload, and the comparison with other members."""
+"""A node's settings: loading and checking them, advice, reload, and the comparison with other members.
+
+Nodes that run from files compare their mail settings when they connect or reload. Each node saves the others' settings
+on disk. So a node that lacks a domain defers its mail instead of refusing it. On a reload, the node checks its files on
+a thread, tells the other members about the new settings, and then switches to those settings atomically.
+"""

@@ -9,4 +9,7 @@ Outgoing connections are spread over the workers, even if every connection goes 
 worker caches successful checks of logins, senders and recipients for up to five minutes. A change to accounts, aliases
 or settings empties that cache at once. `/metrics` sums the workers' counters, and `/v1/status` lists the workers under
 `smtp_workers`.
+
+A worker passes each message to its node before the `250`. The kernel kills a worker that holds the GIL for 40 s of
+processor time.
 """

@@ -13,6 +13,10 @@ While a login is disabled:
 - If a disabled account is deleted, the login name stays disabled until the held mail has left the queue.
 - A node appends a domain to a bare Dovecot login such as `ann`. If the nodes append different domains, each
   `ann@DOMAIN` must be disabled.
+
+`user disable` first commits a flag, which makes the queue hold all new mail from that login. The command then holds the
+mail that is already queued. This order lets no message slip through. The flag is separate from the account, so it
+covers Dovecot's users too.
 """
 
 from __future__ import annotations

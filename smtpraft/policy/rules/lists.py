@@ -11,6 +11,8 @@ An entry expires when the leader deletes it. So a look-up reads no clock, and al
 A `helo` condition compares the EHLO name with the list's domains. A node that is cut off from the majority uses its old
 lists for about 3 s, and then answers 451. With a cluster secret, such a node, or a restarted one, accepts no mail until
 it has caught up.
+
+After a large change to a list, each process updates its index of that list in small steps.
 """
 
 from __future__ import annotations

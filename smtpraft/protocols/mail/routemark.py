@@ -9,6 +9,17 @@
 The receiving node decides, because only it knows what its rules and filters make of the envelope. Host names and
 addresses prove nothing: a filter may share ours, and a proxy hides them. A mark is no secret, and grants nothing. A
 client that copies one defers only its own mail.
+
+    the route leads to                                  its mail
+    a node that would use that route, or not relay      waits
+    a node that gives the mail another route            is delivered
+    another server with the nodes' host name            is delivered
+
+Through a proxy that answers EHLO itself, mail circles up to `smtp.max_received_headers`. Then it waits, if the proxy is
+in `smtp.relay_networks`. It keeps its `Received:` lines, so the right relay may still return it.
+
+Through a server that queues it, mail circles until a hop limit makes it bounce. If the bounce circles too, it is kept
+when that server refuses it. When a node refuses it, that server drops it. Nodes before 0.6.0 lack XLOOP.
 """
 
 from __future__ import annotations

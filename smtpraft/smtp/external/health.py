@@ -9,6 +9,9 @@ The probe runs every 5 s. The node is not ready in either of these cases:
 - A filter has failed its last two probes. A milter must answer each probe within 5 s.
 - A filter has failed on three messages in a row. Messages from the same stranger (IPv4 address or IPv6 /64) count as
   one. The node is ready again after 5 to 10 s.
+
+A node probes a broken filter. It may get no mail from a load balancer, and would otherwise never see the filter
+recover.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@
     the total       of all checksums (`total`)              a stale page of rows
 
 Each step is a read transaction of its own, so the node keeps applying entries, and its checkpoints do not wait long.
+
+A node checks a row's checksum at each read, and the whole copy in each snapshot and backup. At a start, it checks the
+total, the structure, and all rows but those of messages, bodies and fingerprints. In a file above 64 MiB, the indexes
+of messages and fingerprints wait for the scrub.
 """
 
 from __future__ import annotations

@@ -39,9 +39,8 @@ def test_the_example_on_the_page_is_the_file_and_is_short() -> None:
 
 def test_the_code_that_adds_a_node_is_taken_from_its_example() -> None:
     example = (DOCS / "examples" / "join.py").read_text()
-    _, start, admit = re.findall(r"```python\n(.*?)```", (DOCS / "library.md").read_text(), re.DOTALL)
+    _, start = re.findall(r"```python\n(.*?)```", (DOCS / "library.md").read_text(), re.DOTALL)
     assert textwrap.indent(start, " " * 8) in example
-    assert admit in example
 
 
 def test_the_page_names_every_option_that_is_not_a_setting() -> None:

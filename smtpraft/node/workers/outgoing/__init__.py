@@ -8,4 +8,9 @@
     `permits`    the lease and the messages that may be completed, in shared memory
 
 A worker has no state that the node depends on, so any worker can serve any destination, and its death loses nothing.
+
+Before a final dot, a worker checks that its node is alive, and reads three facts from shared memory: when the lease
+expires; by when the node must hear from a majority again, and see its results committed; and whether the node has
+cancelled the attempt. A node that loses its lease or its majority updates them at once. At shutdown, it cancels all
+attempts and stops its workers before it gives up its mail.
 """
