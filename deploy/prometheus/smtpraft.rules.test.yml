@@ -18,6 +18,20 @@ tests:
               description: "It answers 451 to its clients. Is a majority running, and can the nodes reach each other?"
       - {eval_time: 105s, alertname: SmtpraftNoLeader}
 
+  - name: a node without processor time has two causes, and one alert
+    interval: 1m
+    input_series:
+      - {series: 'smtpraft_raft_stalled{job="smtpraft", instance="a", cause="cpu"}', values: "1x3"}
+      - {series: 'smtpraft_raft_stalled{job="smtpraft", instance="a", cause="starved"}', values: "1x3"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: SmtpraftStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, job: smtpraft, instance: a, cause: cpu}
+            exp_annotations:
+              summary: "a runs, but does not do its work: cpu"
+              description: "smtpraft status gives the remedy."
+
   - name: a backup fails, and the newest one is too old; each alert comes once, not from every node
     interval: 1m
     input_series:

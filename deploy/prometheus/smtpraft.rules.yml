@@ -102,7 +102,7 @@ groups:
           description: "A 250 takes at least that long. Compare sync and round-trip times to see which it is."
 
       - alert: SmtpraftStalled
-        expr: smtpraft_raft_stalled == 1
+        expr: smtpraft_raft_stalled{cause!="starved"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -12,6 +12,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
 from smtpraft._version import __version__
+from smtpraft.admin.client.output import printable
 from smtpraft.admin.troubles.condition import RefusingRoute
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.cluster.base.status import NodeStatus
@@ -77,7 +78,7 @@ def route_troubles(routes: Iterable[RefusingRoute]) -> Metric:
     for route in routes:
         level = "critical" if route.stops_own_mail else "warning"
         reply = " ".join("…" if "@" in word else word for word in route.reason.split())
-        family.add_metric([route.name, level, reply[:REPLY_CHARS_MAX]], route.affected)
+        family.add_metric([printable(route.name), level, printable(reply)[:REPLY_CHARS_MAX]], route.affected)
     return family
 
 
@@ -92,6 +93,9 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
     """Return this node's Raft metrics."""
     peers = status.peers
     matches = {str(peer.id): float(peer.match_index) for peer in peers if peer.match_index is not None}
+    stalled = {cause.value: float(status.stalled.get(status.node_id) == cause) for cause in Cause}
+    if stalled[Cause.CPU]:
+        stalled[Cause.STARVED] = 1  # alerts that were written for 0.4.0 use this name
     return [
         gauge("raft_has_leader", "1 if this node knows a leader.", bool(status.leader_id)),
         gauge("raft_is_leader", "1 if this node is the leader.", status.role == "leader"),
@@ -100,9 +104,9 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
         gauge("raft_abstains", "1 if this node does not vote, because its disk lost part of the log.", status.abstains),
         labelled(
             "raft_stalled",
-            "1 with the cause if this node does not do its work: disk, database, link or cpu.",
+            "1 with the cause if this node does not do its work: disk, database, link or cpu. starved is 1 with cpu.",
             "cause",
-            {cause.value: status.stalled.get(status.node_id) == cause for cause in Cause},
+            stalled,
         ),
         gauge("disk_slow", "1 if this node's disk is slow.", status.disk == "slow"),
         gauge(
