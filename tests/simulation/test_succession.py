@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from smtpraft.cluster.health import succession
+from smtpraft.cluster.membership.placement import SURVEY_EVERY_S
 from smtpraft.cluster.network.stall_frames import Cause
 from smtpraft.cluster.network.wire import FRAME_APP
 from smtpraft.consensus import Role
@@ -43,6 +44,8 @@ def make_unwilling(host, kind):
             node.health.succession._gave_up_at = node.now()
         case "priority 0":
             node.core.raft.config = replace(node.core.raft.config, priority=0)
+            node.membership.placement._options = replace(node.options, election_priority=0)
+            host.world.wait(int(SURVEY_EVERY_S * S))  # a real change needs a restart, which brings a survey at once
 
 
 def write(world, hosts, seconds, stop=lambda: False):
@@ -80,7 +83,7 @@ def test_the_willing_voter_takes_over(calm, reason, kind, place):
     make_unwilling(unwilling := followers[place], kind)
     successor = successor_after(world, leader, followers, reason)
     assert successor is not None
-    assert successor is not unwilling or kind == "priority 0"  # that is only about campaigns of its own
+    assert successor is not unwilling
 
 
 @pytest.mark.parametrize(("reason", "kind"), some_quick(itertools.product(REASONS, PENALISED), 11))

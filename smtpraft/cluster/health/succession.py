@@ -27,6 +27,7 @@ from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.stall_frames import Cause
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.upkeep.disk_health import FAR_SLOWER, DiskHealth, DiskState
+from smtpraft.config import ClusterSettings
 from smtpraft.consensus import RawNode, Role
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.types import NO_NODE, NodeId
@@ -37,6 +38,7 @@ disk_log = logging.getLogger("smtpraft.cluster.disk_health")
 PENALTY_TIMEOUTS: Final = 2  # the delay for each step of the penalty: a node with a lower one has campaigned by then
 PAUSE_TIMEOUTS: Final = 10  # between two rounds, because a leader takes no proposals while it tries to hand over
 GAVE_UP_S: Final = 60
+_DEFAULT_PRIORITY: Final = ClusterSettings().election_priority
 
 
 class Penalty(IntEnum):
@@ -80,6 +82,8 @@ class Succession:
         """True if this node gave up leading within `GAVE_UP_S` before the last `check`."""
         self.successor = NO_NODE
         """The voter that was last asked to take over."""
+        self.priorities: dict[NodeId, int] = {}
+        """The `election_priority` that each voter has last reported; see `membership/placement.py`."""
         self.is_quiet = True
         """True if nothing speaks against this node and no round is under way, so that `check` is not urgent."""
 
@@ -156,10 +160,14 @@ class Succession:
         self._gave_up_at, self.gave_up = now, True
 
     def ranked(self, now: float) -> list[NodeId]:
-        """Return the other reachable voters, the best first. One that hangs, or does not answer, comes last."""
+        """Return the other reachable voters, the best first: by health, then by priority, then by the log's length."""
         rows = [row for row in self._core.members() if not row.is_learner and self._transport.connected(row.id)]
-        rows.sort(key=lambda x: (self._lag_s(x.id, now) > self._disk.hang_s, self._penalty_of(x.id), -x.match_index))
+        rows.sort(key=lambda row: (self._rank(row.id, now), -row.match_index))
         return [row.id for row in rows]
+
+    def _rank(self, node: NodeId, now: float) -> tuple[bool, Penalty, int]:
+        hangs = self._lag_s(node, now) > self._disk.hang_s  # or does not answer
+        return hangs, self._penalty_of(node), -self.priorities.get(node, _DEFAULT_PRIORITY)
 
     def _better(self, own: Penalty, now: float) -> list[NodeId]:
         """Return the voters that would lead better. A hang counts only against a far faster disk: all may pause."""

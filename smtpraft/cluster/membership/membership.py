@@ -11,7 +11,7 @@ from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.admission import Admission
 from smtpraft.cluster.membership.bootstrap import FRAME_FOUNDING
 from smtpraft.cluster.membership.leader_duties import LeaderDuties
-from smtpraft.cluster.membership.placement import PLACEMENT_QUESTIONS, Offer, Placement
+from smtpraft.cluster.membership.placement import PLACEMENT_QUESTIONS, Placement, Successors
 from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.network.distance import Distances
 from smtpraft.cluster.network.heartbeats import Heartbeats
@@ -45,7 +45,7 @@ class OwnMembership:
         heartbeats: Heartbeats,
         transport: Transport,
         slow_write_s: Callable[[], float],
-        offer: Offer,
+        succession: Successors,
         carry_out: Handler,
         on_joined: Callable[[], None],
         on_failure: Callable[[BaseException], None],
@@ -92,7 +92,7 @@ class OwnMembership:
         self.distances = Distances(options.election_timeout_ms, transport.traffic)
         self.requests = Requests(transport, self._answer)
         self.placement = Placement(
-            options, core, heartbeats, self.requests, self.distances, self.leader_duties.lags, offer, clock
+            options, core, heartbeats, self.requests, self.distances, self.leader_duties.lags, succession, clock
         )
         transport.on_removed = self._was_removed
         transport.need(applied.known.level.cluster)

@@ -24,7 +24,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -70,8 +70,15 @@ class Move(NamedTuple):
 
 Survey = Mapping[NodeId, Reach]
 """The voters' reports from one round, including the leader's own."""
-Offer = Callable[[NodeId, bool, float], bool]
-"""See `Succession.offer`."""
+
+
+class Successors(Protocol):
+    """The part of `Succession` that gets the results of surveys."""
+
+    priorities: dict[NodeId, int]
+
+    def offer(self, node: NodeId, is_urgent: bool, now: float) -> bool:
+        """Hand over to `node`. Return False if a fault of its own speaks against that."""
 
 
 def choose(leader: NodeId, voters: Collection[NodeId], surveys: Sequence[Survey]) -> list[Move]:
@@ -124,7 +131,7 @@ class Placement:
         requests: Requests,
         distances: Distances,
         lags: Callable[[NodeId, float], str],
-        offer: Offer,
+        succession: Successors,
         clock: Callable[[], float],
     ) -> None:
         self._options = options
@@ -133,7 +140,7 @@ class Placement:
         self._requests = requests
         self._distances = distances
         self._lags = lags
-        self._offer = offer
+        self._succession = succession
         self._clock = clock
         self._ping_s = options.election_timeout_ms / 1000 / 3  # four round trips, where the timeout suits the network
         self._missed_s = max(MISSED_S_MIN, options.heartbeat_interval_ms / 1000 + self._ping_s / 2)
@@ -163,7 +170,8 @@ class Placement:
             survey, self._task = self._task.result(), None
             self._take(survey, now)
         peer_count = len(self._peers())
-        every_s = SURVEY_EVERY_S if len(heard) == peer_count else URGENT_EVERY_S
+        # The first survey comes soon: a handover needs the priorities, also in a rolling restart.
+        every_s = SURVEY_EVERY_S if self._surveys and len(heard) == peer_count else URGENT_EVERY_S
         if self._task is None and heard and peer_count > 1 and now - self._surveyed_at >= every_s:
             self._surveyed_at = now
             self._task = self._tasks.start(self._survey(heard), "placement-survey")
@@ -191,6 +199,7 @@ class Placement:
         return [peer for peer in self._heard(self._clock()) if peer != node and peer not in report.round_trips_s]
 
     def _take(self, survey: Survey, now: float) -> None:
+        self._succession.priorities.update({node: report.priority for node, report in survey.items()})
         self._surveys.append(survey)
         if self._surveyed_at - self._spaced_at >= SURVEY_EVERY_S:
             self._spaced_at = self._surveyed_at
@@ -203,7 +212,7 @@ class Placement:
         if len(surveys) < SURVEYS or core.conf_change_pending or core.transfer_in_progress:
             return
         for move in choose(core.id, core.conf_state.voters, surveys):
-            if move.urgent == urgent and not self._lags(move.to, now) and self._offer(move.to, urgent, now):
+            if move.urgent == urgent and not self._lags(move.to, now) and self._succession.offer(move.to, urgent, now):
                 log.info("handing over to a better placed node to=%s reason=%r", move.to, move.reason)
                 self.close()
                 return

@@ -242,7 +242,7 @@ class Driver:
             heartbeats=beats,
             transport=self.transport,
             slow_write_s=lambda: self.disk.far_slower_s,
-            offer=self.health.succession.offer,
+            succession=self.health.succession,
             carry_out=carry_out,
             on_joined=self.proposals.open_wanted,
             on_failure=self.fail,
