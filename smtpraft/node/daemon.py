@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import math
 import random
 import secrets
 import signal
@@ -204,7 +205,7 @@ class Daemon:
                 tasks.create_task(self.identities.keep(), name="identities"),
                 tasks.create_task(self._certificates.watch(self._configure_smtp), name="certificates"),
                 tasks.create_task(self._reloads.serve(self._reload), name="reload"),
-                tasks.create_task(garbage.collect_periodically(self._leads_others, self._hand_over), name="garbage"),
+                tasks.create_task(garbage.collect_periodically(self._pause_s_max), name="garbage"),
             ]
             watchdog = None
             if self._manager.watchdog_interval_s:
@@ -410,6 +411,11 @@ class Daemon:
         log.warning("%s: it stops, and will not start again with this data directory", error)
         self._shutdown.requested.set()
 
+    def _pause_s_max(self) -> float:
+        """Return how long the process may pause: on a leader, half of what its followers wait for a late heartbeat."""
+        patience_ms = self._options.election_timeout_ms_min - self._options.heartbeat_interval_ms
+        return patience_ms / 2 / 1000 if self._leads_others() else math.inf
+
     def _state_for_workers(self) -> NodeState:
         return NodeState(
             self.mail.view.is_ready(),
@@ -593,15 +599,12 @@ class Daemon:
     def _leads_others(self) -> bool:
         return self.node.is_leader and self.node.has_others
 
-    async def _hand_over(self) -> None:
-        with contextlib.suppress(SmtpRaftError):
-            await self.node.transfer_leadership()
-
     async def _drain(self) -> None:
         self.admin.draining = True
         self.monitoring.draining()
-        if self._leads_others():
-            await self._hand_over()  # first, so that messages in progress commit without waiting for an election
+        if self._leads_others():  # first, so that messages in progress commit without waiting for an election
+            with contextlib.suppress(SmtpRaftError):
+                await self.node.transfer_leadership()
         # Load balancers poll /readyz. Keep serving new clients until they have seen the 503.
         await asyncio.sleep(self.config.smtp.drain_delay_s)
         await asyncio.gather(self._drain_delivery(), self.mail.smtp.drain(DRAIN_S))

@@ -1,7 +1,8 @@
-"""Runs full garbage collections only while the node is not leading other nodes.
+"""Runs full garbage collections when their pause causes no election.
 
 A full collection visits every object while it holds the GIL. With a long queue in memory that takes 0.2 s, longer than
 an election timeout. Reference counting and the young generations keep working as normal, and free nearly everything.
+So a leader puts a long collection off, until its queue is shorter or it no longer leads.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final
 
 log = logging.getLogger(__name__)
@@ -18,8 +20,9 @@ log = logging.getLogger(__name__)
 NEVER: Final = (1 << 31) - 1
 CHECK_INTERVAL_S: Final = 60.0
 EVERY_S: Final = 3600.0
-WHILE_LEADING_S: Final = 24 * 3600.0
-"""A leader that has not collected for this long transfers its leadership and then collects."""
+BLOCK_S: Final = 200e-9  # a cautious estimate of a collection's time for each allocated block
+GROWTH_BLOCKS_MAX: Final = 5_000_000
+"""Several hundred MB. After this growth even a leader collects: an election costs less than running out of memory."""
 
 
 def disable_full_collections() -> None:
@@ -30,19 +33,19 @@ def disable_full_collections() -> None:
     gc.set_threshold(young, middle, NEVER)
 
 
-async def collect_periodically(leads_others: Callable[[], bool], hand_over: Callable[[], Awaitable[object]]) -> None:
-    """Collect about once an hour until cancelled. `hand_over` tries to transfer leadership and must not raise."""
-    last = time.monotonic()
+async def collect_periodically(pause_s_max: Callable[[], float]) -> None:
+    """Collect about once an hour until cancelled. `pause_s_max` returns the longest pause that is harmless now."""
+    frozen_blocks = surviving_blocks = sys.getallocatedblocks()
+
+    def may_collect() -> bool:
+        blocks = sys.getallocatedblocks()
+        return (blocks - frozen_blocks) * BLOCK_S <= pause_s_max() or blocks - surviving_blocks > GROWTH_BLOCKS_MAX
+
     while True:
-        await asyncio.sleep(CHECK_INTERVAL_S)
-        since_s = time.monotonic() - last
-        if since_s < EVERY_S:
-            continue
-        if leads_others():
-            if since_s < WHILE_LEADING_S:
-                continue
-            await hand_over()
+        await asyncio.sleep(EVERY_S)
+        while not may_collect():  # noqa: ASYNC110 - no event reports the heap's size
+            await asyncio.sleep(CHECK_INTERVAL_S)
         began = time.monotonic()
         found = gc.collect()
-        last = time.monotonic()
-        log.info("collected garbage objects=%d took_ms=%d", found, (last - began) * 1000)
+        log.info("collected garbage objects=%d took_ms=%d", found, (time.monotonic() - began) * 1000)
+        surviving_blocks = sys.getallocatedblocks()

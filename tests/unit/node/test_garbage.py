@@ -6,6 +6,7 @@ import asyncio
 import gc
 import subprocess
 import sys
+from math import inf
 from types import SimpleNamespace
 
 import pytest
@@ -29,32 +30,28 @@ assert after[2]["collections"] == before[2]["collections"]
 
 
 @pytest.mark.parametrize(
-    ("leads", "patience_s", "collects", "hands_over"),
-    [(False, 60.0, True, False), (True, 60.0, False, False), (True, 0.0, True, True)],
+    ("pause_s_max", "growth_blocks", "count"),
+    [
+        pytest.param(inf, 1_000_000, 48, id="a follower"),
+        pytest.param(0.04, 50_000, 48, id="a leader"),
+        pytest.param(0.04, 1_000_000, 0, id="a leader with a long queue"),
+        pytest.param(0.04, garbage.GROWTH_BLOCKS_MAX + 1, 1, id="a leader that may run out of memory"),
+    ],
 )
 @pytest.mark.virtual_time
-async def test_a_leader_hands_over_before_it_collects(
-    leads: bool, patience_s: float, collects: bool, hands_over: bool, monkeypatch: pytest.MonkeyPatch
+async def test_a_collection_waits_while_it_could_cause_an_election(
+    pause_s_max: float, growth_blocks: int, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    done: list[str] = []
-    monkeypatch.setattr(garbage, "time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
-    monkeypatch.setattr(garbage, "CHECK_INTERVAL_S", 1.0)
-    monkeypatch.setattr(garbage, "EVERY_S", 0.0)
-    monkeypatch.setattr(garbage, "WHILE_LEADING_S", patience_s)
-    monkeypatch.setattr(gc, "collect", lambda: done.append("collected") or 0)
-    looked = 0
-
-    def leads_others() -> bool:
-        nonlocal looked
-        looked += 1
-        return leads
-
-    async def hand_over() -> None:
-        done.append("handed over")
-
-    task = asyncio.create_task(garbage.collect_periodically(leads_others, hand_over))
-    await asyncio.sleep(3.5)
-    assert looked == 3
+    blocks, collections = 400_000, []
+    monkeypatch.setattr(garbage, "CHECK_INTERVAL_S", 600.0)
+    monkeypatch.setattr(garbage, "sys", SimpleNamespace(getallocatedblocks=lambda: blocks))
+    monkeypatch.setattr(gc, "collect", lambda: collections.append(blocks) or 0)
+    task = asyncio.create_task(garbage.collect_periodically(lambda: pause_s_max))
+    await asyncio.sleep(1)
+    blocks += growth_blocks
+    await asyncio.sleep(48 * garbage.EVERY_S)
+    assert len(collections) == count
+    blocks -= growth_blocks
+    await asyncio.sleep(garbage.EVERY_S)
     task.cancel()
-    assert ("collected" in done) == collects
-    assert (done[:1] == ["handed over"]) == hands_over
+    assert len(collections) == count + 1
