@@ -180,7 +180,7 @@ class OutcomeBuilder:
         self._delay_notice_ms = round(delay_notice_s * 1000)
 
     def needs_content(self, info: MessageInfo, now_ms: int) -> bool:
-        """True if deferring this message now would notify its sender, of its expiry or of a delay."""
+        """True if deferring this message now may notify its sender, of its expiry or of a delay."""
         expires_ms = self._retry.expires_at_ms(self._counts_from_ms(info))
         return now_ms >= expires_ms or self._is_late(info, now_ms)
 
@@ -411,7 +411,7 @@ class OutcomeBuilder:
             content,
             envelope_id=dsn.envelope_id,
             only_header=dsn.returned == "HDRS",
-            expires_ms=self._to_wall_ms(self._retry.expires_at_ms(self._counts_from_ms(info))),
+            expires_ms=self._to_wall_ms(self._retry.last_attempt_ms(self._counts_from_ms(info), now_ms)),
             is_notification=not info.sender,
         )
         return Notice(returned, recipients, self.hostname, now_ms, self._to_wall_ms(now_ms), token)

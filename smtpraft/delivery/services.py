@@ -60,6 +60,8 @@ class DeliveryServices:
     """Runs conversions, notifications and trial runs. `InProcess` gives no protection from poison messages."""
     network: Network | None
     """With it, SMTP and LMTP sessions and the lookups of `mx:` routes run in other processes."""
+    grace_left_s: Callable[[float], float]
+    """Takes a lifetime, and returns for how much longer no such mail may expire; see `node/expiry_grace.py`."""
     loaded_max: int
     """See `delivery.LOADED_MAX`."""
     on_failure: OnFailure | None

@@ -40,6 +40,7 @@ from smtpraft.node.document.follower import DocumentFollower
 from smtpraft.node.document.host import DocumentHost
 from smtpraft.node.document.preparation import Preparation
 from smtpraft.node.document.trials import DraftTrials
+from smtpraft.node.expiry_grace import ExpiryGrace
 from smtpraft.node.gate import MailGate
 from smtpraft.node.notices import NoticeRecipients
 from smtpraft.node.settings.comparison.comparison import Comparison
@@ -141,9 +142,12 @@ class MailService(Generic[_Server_co]):
         self._may_deliver = False
         self._lease = _LeaseHolder(node)
         self.now_ms = client.now_ms
+        self._grace = ExpiryGrace(self._is_delivery_allowed, around.clock)
         self.gate = MailGate(around.clock)
         self.view = view = ClusterView(node)
-        self.records = Records(node, machine, client, level=view.level)
+        self.records = Records(
+            node, machine, client, level=view.level, level_held_by=lambda: node.status().level_held_by
+        )
         self.limits = NodeLimits(node, client.now_ms, around.on_failure, run=around.random.getrandbits(32))
         self.lists = Lists(self.records, client.now_ms)
         self.accounts = Accounts(
@@ -219,6 +223,7 @@ class MailService(Generic[_Server_co]):
             cluster_id=node.options.cluster_id,
             is_us=around.is_us,
             signer=around.signer,
+            grace_left_s=self._grace.left_s,
             loaded_max=LOADED_MAX,
             on_failure=None,
         )
@@ -370,7 +375,7 @@ class MailService(Generic[_Server_co]):
             is_agreed = self._knows_members and not differs and self.gate.is_open
             return self._config.delivery.quarantine_expire_s if is_agreed else 0
 
-        await expire_quarantine(self._client, expire_s)
+        await expire_quarantine(self._client, expire_s, self._grace.left_s)
 
     async def announce(self, prepared: Prepared) -> None:
         """Send new settings to the other members. Await it before `reload`, so that none refuses a new domain."""
@@ -405,6 +410,7 @@ class MailService(Generic[_Server_co]):
     def _on_status(self, status: NodeStatus) -> None:
         self.comparison.exchange.observe(status)
         self.readiness.observe(status)
+        self._grace.observe()
         self._around.on_status(status)
 
     def _follow_gate(self) -> None:
@@ -419,6 +425,10 @@ class MailService(Generic[_Server_co]):
             self.delivery.use_gate(lambda: False)
         else:
             self.delivery.use_gate((lambda: self.gate.is_open) if self.gate.view.is_in_use else None)
+        self._grace.observe()
+
+    def _is_delivery_allowed(self) -> bool:
+        return self._may_deliver and self.delivery.is_gate_open() and bool(self._node.leader_id)
 
     def _filters_work(self) -> bool:
         if all(entry.is_optional for _, entry in configured_filters(self._config.smtp)):

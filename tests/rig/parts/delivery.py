@@ -48,6 +48,7 @@ def new_delivery(settings: DeliverySettings, **services: Any) -> Delivery:
         "discarding_rule": lambda address: "",
         "on_store_refusal": lambda address: None,
         "sandbox": InProcess(),
+        "grace_left_s": lambda lifetime_s: 0.0,
         "loaded_max": LOADED_MAX,
     }
     return Delivery(settings, DeliveryServices(**defaults | services))

@@ -145,7 +145,7 @@ async def test_the_expiry_is_off_until_it_is_set_and_outlasts_a_lost_majority(be
     bench.raise_level()
     node, expire_s = Single(bench), [0]
     client = SpoolClient(node, bench.machine, level=lambda: LEVEL)
-    task = asyncio.create_task(quarantine.expire_quarantine(client, lambda: expire_s[0]))
+    task = asyncio.create_task(quarantine.expire_quarantine(client, lambda: expire_s[0], lambda _: 0))
     await asyncio.sleep(3 * quarantine.CHECK_S)
     assert bench.get(message) is not None
     node.refuse, expire_s[0] = 1, DAY_S
