@@ -18,6 +18,8 @@ from smtpraft.runtime.keyfiles.files import UnusableFile, read_file
 _OF_ONE_MACHINE: Final = frozenset(
     ("node.id", "node.data_dir", "cluster.peers", "cluster.join", "cluster.secret_file", "admin.socket")
 )
+LATER_SETTINGS: Final = frozenset({"cluster.erasing", "smtp.record_subjects"})
+"""The settings that the previous release does not know. It would refuse a bundle that has one in `settings`."""
 
 
 class Bundle(msgspec.Struct, frozen=True):
@@ -31,14 +33,17 @@ class Bundle(msgspec.Struct, frozen=True):
     """Empty if the cluster has none."""
     postmaster: str = ""
     """Gets the mail for root on a new machine."""
+    later_settings: dict[str, object] = {}
+    """Like `settings`, for `LATER_SETTINGS`. The previous release ignores this field, and so can restore the backup."""
 
     def __repr__(self) -> str:
         return "Bundle(…)"
 
     @property
     def portable_settings(self) -> dict[str, object]:
-        """`settings` without those that cannot apply to another node."""
-        return {name: value for name, value in self.settings.items() if name not in _OF_ONE_MACHINE}
+        """All settings but those that cannot apply to another node."""
+        settings = self.settings | self.later_settings
+        return {name: value for name, value in settings.items() if name not in _OF_ONE_MACHINE}
 
 
 def read_bundle(config: Config, secret: bytes | None, *, with_service: bool = False) -> Bundle:
@@ -65,7 +70,9 @@ def read_bundle(config: Config, secret: bytes | None, *, with_service: bool = Fa
             raise ConfigError(f"{name}: {error}") from None
         return path
 
-    return Bundle(map_files(settings, read), files, secret or b"", config.smtp.postmaster)
+    settings = map_files(settings, read)
+    later = {name: settings.pop(name) for name in sorted(LATER_SETTINGS & settings.keys())}
+    return Bundle(settings, files, secret or b"", config.smtp.postmaster, later)
 
 
 def map_files(settings: Mapping[str, object], change: Callable[[str, str], str]) -> dict[str, object]:
