@@ -205,7 +205,12 @@ class StatusView(Struct):
     voters: list[str]
     nodes_up: list[str]
     level: Annotated[int, doc("The feature level that the cluster uses.")]
-    level_waits_for: Annotated[list[str], doc("Members that keep the level from rising: older, or unreachable.")]
+    level_waits_for: Annotated[
+        list[str],
+        doc("Members that keep the level from rising: older, unreachable, or holding it while others do not."),
+    ]
+    level_hold: Annotated[int | None, doc("What this node's file `hold-level` said at its start; null without one.")]
+    level_held_by: Annotated[list[str], doc("Reachable members whose file `hold-level` keeps the level from rising.")]
     peers: dict[str, PeerView]
     queue: Annotated[dict[str, int], doc("The number of messages in each state.")]
     totals: dict[str, int]
@@ -277,6 +282,8 @@ class StatusHandlers(Handlers):
             nodes_up=list(status.nodes_up),
             level=status.level,
             level_waits_for=list(status.level_waits_for),
+            level_hold=status.level_hold,
+            level_held_by=list(status.level_held_by),
             peers={peer.id: _peer_view(peer) for peer in status.peers},
             queue={state: counts.get(state, 0) for state in QUEUE_STATES},
             totals={name: count for name, count in counts.items() if name not in QUEUE_STATES},

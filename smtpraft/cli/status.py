@@ -15,6 +15,7 @@ from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import page_beside
 from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli import older_nodes
+from smtpraft.types import node_order
 
 _HEADERS: Final = (
     "ENDPOINT", "NODE", "VERSION", "ROLE", "LEADER", "TERM", "LAST", "COMMIT", "APPLIED", "LEASE", "QUEUE", "COMPILED",
@@ -42,7 +43,8 @@ def status(client: ApiClient, arguments: Namespace) -> int:
     elif found:
         judged = _overviews(client, found)
         print_rows(*_table(found, judged[0][1]), arguments.write_out)
-        _print_level_notice([facts for _, facts in found])
+        for notice in _level_notices([facts for _, facts in found]):
+            print(f"smtpraft: {printable(notice)}", file=sys.stderr)
         for line in _trouble_lines(found, judged):
             print(printable(line), file=sys.stderr)
         if page := page_beside(found[0][0], arguments.config, os.environ):
@@ -86,16 +88,23 @@ def _as_status(member: Mapping[str, Any] | None, overview: Mapping[str, Any]) ->
     return {**member, "lease": lease, "queue": queue, "voters": overview["cluster"]["voters"]}
 
 
-def _print_level_notice(found: list[Json]) -> None:
-    """Print the members that must be upgraded and reachable before the cluster can raise its feature level."""
+def _level_notices(found: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield what keeps the cluster from raising its level, and each hold that does not do what it says."""
+    level = max(facts.get("level", 1) for facts in found)
+    holders = {node for facts in found for node in facts.get("level_held_by", ())}
+    if awaited := {node for facts in found for node in facts.get("level_waits_for", ())} - holders:
+        yield f"level {level} until these nodes are upgraded and up: {', '.join(sorted(awaited, key=node_order))}"
+    if holders:
+        yield (
+            f"level {level} is held by {', '.join(sorted(holders, key=node_order))}; to finish the upgrade, delete the "
+            "file hold-level in each data directory, and restart node by node"
+        )
     for facts in found:
-        waits_for = facts.get("level_waits_for")
-        if isinstance(waits_for, list) and waits_for:
-            names = printable(", ".join(map(str, waits_for)))
-            print(
-                f"smtpraft: level {facts.get('level')} until these nodes are upgraded and up: {names}", file=sys.stderr
-            )
-            return
+        node, hold = facts["node_id"], facts.get("level_hold")
+        if hold is not None and hold < level:
+            yield f"hold-level of {node} says {hold}, but the cluster has reached level {level}, which never falls"
+        elif hold is not None and node not in holders:
+            yield f"hold-level of {node} says {hold}: the level will not rise above that"
 
 
 def _overviews(client: ApiClient, found: list[tuple[str, Json]]) -> list[tuple[Json, dict[str, Any]]]:

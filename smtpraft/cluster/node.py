@@ -681,6 +681,8 @@ class Node:
             log_cached_bytes=entries.cached_bytes,
             level=self.level,
             level_waits_for=driver.membership.leader_duties.known.waits_for,
+            level_hold=driver.options.hold_level,
+            level_held_by=driver.membership.leader_duties.level_held_by(),
             has_session=driver.proposals.session != 0,
             proposal_age_s=max(0.0, driver.now() - driver.proposals.first_began),
             stalled=driver.health.stalls.causes(),

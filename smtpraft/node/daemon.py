@@ -46,7 +46,7 @@ from smtpraft.control.join_protocol import JoinResponder
 from smtpraft.control.named_tokens import NamedTokens
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.errors import Removed, SmtpRaftError, Stopped
-from smtpraft.node import compiled_parts, exits, garbage, logs, preflight, worker
+from smtpraft.node import compiled_parts, exits, garbage, hold_level, logs, preflight, worker
 from smtpraft.node.api import admin_routes
 from smtpraft.node.certificates import ServerCertificates
 from smtpraft.node.document.files import remember_adopted, with_placeholders
@@ -235,7 +235,8 @@ class Daemon:
         node_id = NodeId(config.node.id)
         self.machine = SpoolMachine(str(spool / "queue.db"), node_id)
         try:
-            self._options = node_options(config, self._secret)
+            hold = hold_level.read(self.data_dir)
+            self._options = dataclasses.replace(node_options(config, self._secret), hold_level=hold)
             self.node = Node(self._options, self.machine)
             self._certificates.prepare_acme(config, self.node, self._member_ids)
             self.machine.read_entry = self.node.read_entry_blocking
@@ -399,6 +400,8 @@ class Daemon:
             ",".join(f"{host}:{port}" for host, port in self.mail.smtp.addresses),
             *self.admin.address,
         )
+        if self._options.hold_level is not None:
+            log.warning("%s", hold_level.warning(self.data_dir, self._options.hold_level, self.node.level))
         self._serving = True
         self.mail.allow_delivery()
 

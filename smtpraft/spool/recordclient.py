@@ -39,7 +39,7 @@ _LISTS: Final = int(Space.LISTS)
 
 
 class LevelTooLow(SmtpRaftError, ValueError):
-    """The write needs a cluster level that a node with an older release prevents. Nothing was changed."""
+    """The write needs a cluster level that an older release, or a hold, prevents. Nothing was changed."""
 
 
 class BatchConflict(SmtpRaftError):
@@ -50,12 +50,19 @@ class Records:
     """A node's in-memory copy of the replicated records. Create it before the node starts, and `start` it after."""
 
     def __init__(
-        self, node: KeyReplicator, machine: SpoolMachine, client: SpoolClient, *, level: Callable[[], int]
+        self,
+        node: KeyReplicator,
+        machine: SpoolMachine,
+        client: SpoolClient,
+        *,
+        level: Callable[[], int],
+        level_held_by: Callable[[], Sequence[str]] = tuple,
     ) -> None:
-        """`level` returns the cluster's current level."""
+        """`level` returns the cluster's current level, and `level_held_by` the members that hold it."""
         self._node = node
         self._machine = machine
         self._level = level
+        self._level_held_by = level_held_by
         self._known: dict[Space, dict[str, bytes]] = {space: {} for space in Space}
         self._revisions: dict[Space, dict[str, int]] = {space: {} for space in Space}
         self._keys: dict[Space, tuple[str, ...]] = {}
@@ -197,8 +204,14 @@ class Records:
         until = asyncio.get_running_loop().time() + RISE_S
         while self._level() < level and asyncio.get_running_loop().time() < until:  # noqa: ASYNC110 - rare, and short
             await asyncio.sleep(0.05)
-        if self._level() < level:
-            raise LevelTooLow("a node of an older release takes part in the cluster: upgrade it first")
+        if self._level() >= level:
+            return
+        if holders := ", ".join(self._level_held_by()):
+            raise LevelTooLow(
+                f"this needs level {level}, and the file hold-level of {holders} holds level {self._level()}: to "
+                "finish the upgrade, delete that file, and restart node by node"
+            )
+        raise LevelTooLow("a node of an older release takes part in the cluster: upgrade it first")
 
     def _on_changes(self, changes: Changes) -> None:
         if changes.is_snapshot:

@@ -13,12 +13,13 @@ from smtpraft.admin.token import read_token
 from smtpraft.cli.settings.effective import InEffect, in_effect
 from smtpraft.cluster.network.secret import read_secret
 from smtpraft.config import Config, ConfigError
+from smtpraft.node import hold_level
 from smtpraft.node.preflight import source_problems
 from smtpraft.node.settings.loading import Loaded, examine
 from smtpraft.protocols.dkim.keys import read_keys
 from smtpraft.protocols.tls.certificate import name_advice
 from smtpraft.protocols.tls.certificates import doubts, read_certificates
-from smtpraft.setup.checks.unit import ServiceUnit
+from smtpraft.setup.checks.unit import ServiceUnit, owner_may_read
 
 
 @dataclass(slots=True)
@@ -61,6 +62,7 @@ def review(path: str | None, connect: Callable[[], ApiClient] | None = None) -> 
         lambda: found.warnings.extend(read_keys(config.dkim.keys)[1]),
         lambda: found.certificate_doubts.extend(_certificate_doubts(config)),
         lambda: found.problems.extend(_acme_file_problems(config)),
+        lambda: found.warnings.extend(_hold_warnings(config.node.data_dir)),
     )
     for step in steps:
         try:
@@ -74,6 +76,15 @@ def review(path: str | None, connect: Callable[[], ApiClient] | None = None) -> 
         elif os.geteuid() == 0:  # another user is likely the node's own, as in a container
             found.unit_doubts += unit.problems(config, loaded.path)
     return found
+
+
+def _hold_warnings(data_dir: str) -> list[str]:
+    """Name the hold on the level, if there is one. Raises ConfigError if it would stop the node's start."""
+    if (hold := hold_level.read(data_dir)) is None:
+        return []
+    if not owner_may_read(data_dir, path := hold_level.path_in(data_dir)):
+        raise ConfigError(f"{path} cannot be read by the node's user; run `chmod 644 {path}`")
+    return [hold_level.warning(data_dir, hold)]
 
 
 def _acme_file_problems(config: Config) -> list[str]:

@@ -13,6 +13,9 @@ That raises the cluster to the level that all members support *as of that entry*
 has returned in between. From then on the handshake refuses a node with a lower level, and such a node stops with
 "upgrade this node" if it finds the level in its log or state. A level is never lowered.
 
+A node *holds* the level by announcing less than it supports (`NodeOptions.hold_level`). One such member keeps the way
+back to an older release open, whoever leads. A hold changes only the nonce: the node still runs at any level it knows.
+
 A level has two numbers. `cluster` belongs to this package, and is also the protocol version between nodes. `machine`
 belongs to the state machine, which declares it in its attribute `level_known` (default 0). The mail queue uses this
 package's number; other state machines number their own levels.
@@ -61,6 +64,11 @@ FIRST: Final = Level(1, 0)
 def known_with(machine: object) -> Level:
     """Return the level that a node of this release supports when it runs `machine`."""
     return Level(LEVEL, int(getattr(machine, "level_known", 0)))
+
+
+def capped(known: Level, hold_level: int | None) -> Level:
+    """Return the level that a node announces if it supports `known`."""
+    return known if hold_level is None else common([known, Level(hold_level, hold_level)])
 
 
 def mark(known: Level) -> bytes:

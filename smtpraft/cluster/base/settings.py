@@ -89,6 +89,8 @@ class NodeOptions:
     """The address at which peers reach this node. If None, they use `listen` or the address that they connected to."""
     tls: str = _DEFAULTS.tls
     found: bool = _DEFAULTS.found
+    hold_level: int | None = None
+    """While this node is a member, neither the cluster's level nor the state machine's rises above this number."""
 
     def __post_init__(self) -> None:
         """Validate the options.
@@ -111,6 +113,8 @@ class NodeOptions:
             value = getattr(self, field.name)
             if isinstance(field.default, int) and (not isinstance(value, int) or value < 0):
                 raise ValueError(f"{field.name} = {value!r}: a whole number, 0 or more, is needed")
+        if self.hold_level is not None and (type(self.hold_level) is not int or self.hold_level < 1):
+            raise ValueError(f"hold_level = {self.hold_level!r}: None, or a whole number from 1 on, is needed")
         data_dir: object = self.data_dir
         if not isinstance(data_dir, str | os.PathLike) or not str(data_dir):
             raise TypeError(f"data_dir = {data_dir!r}: the path of a directory is needed")

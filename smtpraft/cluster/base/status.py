@@ -69,7 +69,7 @@ class NodeStatus:
     level: int = 1
     """The level that the cluster uses; see `level.py`."""
     level_waits_for: tuple[NodeId, ...] = ()
-    """The members that keep the level from rising, because they run an older release or are down."""
+    """The members that keep the level from rising, being older or down, or holding it while others do not."""
     has_session: bool = True
     """True if the log has an open session of this process. Its commands wait for one."""
     proposal_age_s: float = 0.0
@@ -77,3 +77,7 @@ class NodeStatus:
     stalled: Mapping[NodeId, str] = field(default_factory=dict, hash=False)
     """The nodes that do not do their work, each with its cause: `disk`, `database`, `link` or `cpu`. A node with the
     cause `starved` gets too little processor time, but keeps up."""
+    level_hold: int | None = None
+    """This node's `NodeOptions.hold_level`."""
+    level_held_by: tuple[NodeId, ...] = ()
+    """The reachable members whose hold keeps the level from rising."""

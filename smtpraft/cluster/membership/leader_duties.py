@@ -142,6 +142,15 @@ class LeaderDuties:
             return "its disk hangs" if disk_lag_ms is not None else "it has not answered a heartbeat yet"
         return ""
 
+    def level_held_by(self) -> tuple[NodeId, ...]:
+        """Return the members that hold the level: by their connections, they support more than they announce."""
+
+        def supports_more(node: NodeId) -> bool:
+            who = self._transport.who(node)
+            return who is not None and who.version > self.known.level.cluster
+
+        return tuple(node for node in self.known.announce_less if node == self._me or supports_more(node))
+
     def _may_raise(self) -> bool:
         """True if all members support a higher level than the one in use.
 

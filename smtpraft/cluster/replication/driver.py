@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from smtpraft import compiled, fastlog
 from smtpraft.cluster.base.clock import newest_stamp
-from smtpraft.cluster.base.level import known_with, mark
+from smtpraft.cluster.base.level import capped, known_with, mark
 from smtpraft.cluster.base.machine import StateDamaged, StateMachine
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.base.timekeeping import Timekeeper
@@ -134,7 +134,7 @@ class Driver:
         self.proposals = Proposals(
             self.id,
             max_pending_bytes=options.max_pending_bytes,
-            known=mark(known_with(machine)),
+            known=mark(capped(known_with(machine), options.hold_level)),
             random_bytes=runtime.random_bytes,
             clock=runtime.now,
         )

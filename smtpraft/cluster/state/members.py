@@ -91,7 +91,9 @@ class KnownMembers:
     level: Level
     common: Level
     waits_for: tuple[NodeId, ...] = ()
-    """The members that keep the level from rising, because they run an older release or have no session."""
+    """The members that keep the level from rising, because they announce less than others, or have no session."""
+    announce_less: tuple[NodeId, ...] = ()
+    """The members whose sessions allow no higher cluster level, although this node supports one."""
 
 
 class _Stored(msgspec.Struct, array_like=True):

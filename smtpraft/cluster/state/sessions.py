@@ -231,7 +231,9 @@ class Sessions:
         said |= {node: announced_by(session.nonce) for node, session in self._by_node.items() if node in said}
         most = max([self._level, *said.values()])
         waits_for = sorted((node for node, level in said.items() if self._level < most != level), key=node_order)
-        known = KnownMembers(self._level, common(list(said.values())), tuple(waits_for))
+        less = {node for node, level in said.items() if level.cluster <= self._level.cluster < self._known.cluster}
+        announce_less = sorted(less & self._by_node.keys(), key=node_order)
+        known = KnownMembers(self._level, common(list(said.values())), tuple(waits_for), tuple(announce_less))
         if known != self.members.known:
             self.members.known = known
             self.changes.append(known)

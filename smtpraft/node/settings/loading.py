@@ -60,6 +60,7 @@ JOIN_VARIABLE: Final = "SMTPRAFT_CLUSTER__JOIN"
 _RULE_HEADER: Final = re.compile(r"\s*\[\[\s*(?:smtp\.)?rules\s*]]")
 _HEADER: Final = re.compile(r"\s*+\[\s*+([\w-]++)\s*+]")
 _ARRAY_HEADER: Final = re.compile(r"\s*+\[\[([\w-]++)\.([^]]*+)")
+_LEVEL_TOO_LOW: Final = "a member has the file hold-level, or runs a release that does not know"
 _PROBLEMS_MAX: Final = 200  # each costs a search for a similar name
 
 
@@ -370,13 +371,12 @@ class _RawDocument(_RawSettings):
         elif name == "dkim.keys":
             self._reject(name, "the cluster stores the keys apart from the document; use `smtpraft dkim`", where)
         elif SETTINGS[name].service_level > self._level:
-            self._reject(name, "a member runs a release that does not know it; finish the upgrade first", where)
+            self._reject(name, f"{_LEVEL_TOO_LOW} it; finish the upgrade first", where)
         else:
             super()._set(name, given, where)
             section, _, setting = name.partition(".")
             if key := self._later_key(name, self.tree[section].get(setting)):  # as parsed: a list may be given as text
-                advice = "finish the upgrade first"
-                self._reject(name, f"a member runs a release that does not know `{key}`; {advice}", where)
+                self._reject(name, f"{_LEVEL_TOO_LOW} `{key}`; finish the upgrade first", where)
 
     def _later_key(self, name: str, given: object) -> str:
         """Return a key in the entries of a setting that needs a higher level than the cluster's, or ""."""

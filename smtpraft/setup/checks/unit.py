@@ -125,9 +125,7 @@ class ServiceUnit:
         own = [self._root / folder for folder in _HANDED_OVER]
         if self._uid == 0 or any(map(path.is_relative_to, own + [self._root / _KEYS] * self._opens_keys)):
             return True
-        facts = path.stat()
-        shift = 6 if facts.st_uid == self._uid else 3 if facts.st_gid in self._gids else 0
-        return bool(facts.st_mode >> shift & bit) or _has_acl(path)
+        return _is_permitted(path, bit, self._uid, self._gids)
 
     def _read(self, file: Path) -> None:
         try:
@@ -154,6 +152,22 @@ class ServiceUnit:
             with contextlib.suppress(KeyError):
                 gids.add(int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid)
         return uid, gids
+
+
+def owner_may_read(data_dir: str, path: str) -> bool:
+    """True if the owner of `data_dir`, who runs the node with or without a unit, may read the file at `path`."""
+    owner = os.stat(data_dir)
+    gids = {owner.st_gid}
+    with contextlib.suppress(KeyError):
+        user = pwd.getpwuid(owner.st_uid)
+        gids = set(os.getgrouplist(user.pw_name, user.pw_gid))
+    return owner.st_uid == 0 or _is_permitted(Path(path), stat.S_IROTH, owner.st_uid, gids)
+
+
+def _is_permitted(path: Path, bit: int, uid: int | None, gids: set[int]) -> bool:
+    facts = path.stat()
+    shift = 6 if facts.st_uid == uid else 3 if facts.st_gid in gids else 0
+    return bool(facts.st_mode >> shift & bit) or _has_acl(path)
 
 
 def _files_of(config: Config) -> Iterator[tuple[str, str]]:

@@ -161,7 +161,7 @@ class FakeNode:
         }
         facts |= {"voters": voters, "peers": peers, "nodes_up": voters[:2], "election": "raft", "level_waits_for": ()}
         facts |= {"lease_held": True, "lease_expires_in_ms": 1900, "has_quorum": self.quorum}
-        facts |= {"disk": "ok", "abstains": False}
+        facts |= {"disk": "ok", "abstains": False, "level_hold": None, "level_held_by": ()}
         facts |= {"stalled": {}, "proposals_pending": 0, "proposal_age_s": 0.0}
         return NodeStatus(**facts)
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from smtpraft.cluster.base import entry_format
-from smtpraft.cluster.base.level import FIRST, LEVEL, Level, announced_by, mark
+from smtpraft.cluster.base.level import FIRST, LEVEL, Level, announced_by, capped, mark
 from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
 from smtpraft.cluster.state.members import KnownMembers, Member, encode_context, encode_found
 from smtpraft.cluster.state.sessions import Sessions
@@ -94,6 +94,27 @@ def test_an_old_node_that_returns_in_between_keeps_the_level_down() -> None:
     assert log.level == FIRST
     log.up(C, NOW)
     assert isinstance(log.put(RAISE), Raised)
+
+
+@pytest.mark.parametrize("hold", [LEVEL - 1, 1])
+def test_one_holding_member_keeps_the_level_that_was_reached(hold: int) -> None:
+    log, before = Log(), Level(LEVEL - 1, LEVEL - 1)
+    for node in (A, B, C):
+        log.up(node, before)
+    log.put(RAISE)
+    for node in (A, B, C):
+        log.up(node, capped(NOW, hold))
+    for released, waits_for, holders in ((A, (), (A, B, C)), (B, (B, C), (B, C)), (C, (C,), (C,))):
+        log.put(RAISE)
+        known = log.sessions.members.known
+        assert (known.level, known.waits_for, known.announce_less) == (before, waits_for, holders)
+        log.up(released, capped(NOW, None))
+    log.put(RAISE)
+    assert log.sessions.members.known == KnownMembers(NOW, NOW)
+
+
+def test_a_hold_raises_neither_number() -> None:
+    assert capped(Level(7, 2), 6) == Level(6, 2)
 
 
 def test_an_absent_member_keeps_the_level_down() -> None:

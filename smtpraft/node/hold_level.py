@@ -1,0 +1,62 @@
+"""Reads the file `hold-level` of a data directory, with which the operator keeps an upgrade undoable.
+
+The file has one number: the highest level that the node announces (`cluster/base/level.py`). It is not a setting,
+because the earlier release would refuse that. A raised level never falls, so any doubt about the file is an error.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from smtpraft.cluster.base.level import FIRST, LEVEL
+from smtpraft.config import ConfigError
+from smtpraft.runtime.keyfiles.files import UnusableFile, as_utf8, read_file
+
+FILE_NAME: Final = "hold-level"
+_BYTES_MAX: Final = 4096
+_LEVELS: Final = {str(level): level for level in range(FIRST.cluster, LEVEL + 1)}
+
+
+def path_in(data_dir: str) -> str:
+    """Return the file's absolute path."""
+    return os.path.abspath(os.path.join(data_dir, FILE_NAME))
+
+
+def read(data_dir: str) -> int | None:
+    """Return the level to hold, or None if there is no file.
+
+    Raises:
+        ConfigError: the file cannot be read, or has no level of this release.
+    """
+    path = path_in(data_dir)
+    if not os.path.lexists(path):
+        return None
+    if not os.path.isfile(path):
+        raise ConfigError(f"{path} is not a regular file: replace it with one that has the level to hold")
+    if not os.access(path, os.R_OK):
+        raise ConfigError(f"{path} cannot be read: Permission denied; run `chmod 644 {path}`")
+    try:
+        text = as_utf8(read_file(path, _BYTES_MAX)).decode(errors="replace").strip()
+    except UnusableFile as error:
+        raise ConfigError(str(error)) from None
+    if text not in _LEVELS:
+        found = f"has {text[:40]!a}, which is not a level from {FIRST.cluster} to {LEVEL}" if text else "is empty"
+        raise ConfigError(
+            f"{path} {found}: write only the cluster's current level into it, which is {LEVEL - 1} if you come from "
+            "the previous release. Without the file, the level rises for good"
+        )
+    return _LEVELS[text]
+
+
+def warning(data_dir: str, hold: int, reached: int = 0) -> str:
+    """Return what a hold means for the operator. `reached` is the cluster's level, if that is known."""
+    path = path_in(data_dir)
+    if hold < reached:
+        return f"{path} says {hold}, but the cluster has reached level {reached}, which never falls: it holds {reached}"
+    if hold == LEVEL:
+        return f"{path} says {hold}, the level of this release: it keeps no way back to an earlier release open"
+    return (
+        f"{path} holds the level at {hold}, unless the cluster has passed it already; to finish the upgrade, delete "
+        "the file and restart the node"
+    )

@@ -1,0 +1,62 @@
+"""The file `hold-level` as operators type it: it holds, or the error says what to do. It is never ignored."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from smtpraft.admin.client.exits import Exit
+from smtpraft.cli import main
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.config import ConfigError
+from smtpraft.node import hold_level
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "utf-8-sig", "utf-16", "utf-16-be"])
+def test_the_level_is_read_however_an_editor_saves_it(tmp_path: Path, encoding: str) -> None:
+    assert hold_level.read(str(tmp_path)) is None
+    for text in ("6\n", "6 \r\n", "\n\t6"):
+        (tmp_path / "hold-level").write_bytes(text.encode(encoding))
+        assert hold_level.read(str(tmp_path)) == 6
+
+
+@pytest.mark.parametrize("content", [b"", b"0.5.0", b"level = 6", b"6\n7", b"0", b"-6", b"\xff", b"%d" % (LEVEL + 1)])
+def test_anything_but_a_level_is_refused(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "hold-level").write_bytes(content)
+    with pytest.raises(ConfigError, match=r"hold-level .*write only the cluster's current level"):
+        hold_level.read(str(tmp_path))
+
+
+@pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: path.symlink_to("gone")])
+def test_anything_but_a_file_is_refused(tmp_path: Path, make) -> None:
+    make(tmp_path / "hold-level")
+    with pytest.raises(ConfigError, match="not a regular file"):
+        hold_level.read(str(tmp_path))
+
+
+def check(data_dir: Path) -> int:
+    (file := data_dir / "node.toml").write_text(f'[node]\ndata_dir = "{data_dir}"\n')
+    return main(["config", "check", str(file)])
+
+
+@pytest.mark.parametrize(
+    ("text", "status", "said"),
+    [("6", Exit.OK, "holds the level at 6"), (str(LEVEL), Exit.OK, "no way back"), ("", Exit.CONFIG, "is empty")],
+)
+def test_config_check_names_the_hold(tmp_path: Path, capsys, text: str, status: int, said: str) -> None:
+    (tmp_path / "hold-level").write_text(text)
+    assert check(tmp_path) == status
+    assert said in capsys.readouterr().err
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_is_told_that_the_user_of_the_node_cannot_read_its_file(tmp_path: Path, capsys) -> None:
+    os.chown(tmp_path, 65534, 65534)
+    (file := tmp_path / "hold-level").write_text("6\n")
+    file.chmod(0o640)
+    assert check(tmp_path) == Exit.CONFIG
+    assert f"chmod 644 {file}" in capsys.readouterr().err
+    file.chmod(0o644)
+    assert check(tmp_path) == Exit.OK
