@@ -16,7 +16,8 @@ from tests.rig.waiting import until
 
 from .figures import Figures
 
-pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
+# Serial: beside other tests, the leader may get less than a quarter of a core, and is then rightly stalled.
+pytestmark = [pytest.mark.nodes, pytest.mark.serial, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 MESSAGES = 600
 
