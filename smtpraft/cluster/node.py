@@ -23,7 +23,7 @@ from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.base.machine import StateDamaged, StateMachine
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Answer, Answers, Query, Request
-from smtpraft.cluster.base.repairs import StateReport
+from smtpraft.cluster.base.repairs import ErasureReport, StateReport
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.commands.lane import Lane
@@ -874,6 +874,11 @@ class ServiceHooks:
     def wait_longer_while_behind(self, limit_s: float) -> None:
         """Extend `give_up_after_s` up to `limit_s` while the node keeps applying entries."""
         self._driver.proposals.behind_wait_s = limit_s
+
+    def erasure_report(self) -> ErasureReport:
+        """Return what keeps finished mail on this node's disk."""
+        erasure = self._driver.housekeeping.erasure
+        return ErasureReport() if erasure is None else erasure.report()
 
     def dialled_peers(self) -> list[Peer]:
         """Return the nodes that this one dials: the other members, and those that its log does not name yet."""

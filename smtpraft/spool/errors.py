@@ -62,8 +62,13 @@ class SpoolFull(NoRoom):
     """The disk is too full to apply a batch. Nothing was applied: pass the same items again when there is space."""
 
 
+def files_put_aside(path: str) -> list[str]:
+    """Return the files that `SpoolDamaged.put_aside` kept for the database at `path`."""
+    return list(filter(os.path.exists, (path + ASIDE_SUFFIX, path + ASIDE_SUFFIX + "-wal")))
+
+
 def forget_damaged(path: str) -> None:
     """Delete the files that `SpoolDamaged.put_aside` kept for the database at `path`."""
-    for suffix in ("", "-wal"):
+    for file in files_put_aside(path):
         with contextlib.suppress(OSError):
-            os.unlink(path + ASIDE_SUFFIX + suffix)
+            os.unlink(file)

@@ -33,10 +33,10 @@ from smtpraft.spool.database.snapshot import group_parts, peak_bytes, put_bodies
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.database.total import TotalMismatch, recompute
 from smtpraft.spool.database.upgrade import upgrade
-from smtpraft.spool.database.vacuum import shrink
+from smtpraft.spool.database.vacuum import erase_unused, shrink
 from smtpraft.spool.database.verify import Verifier
 from smtpraft.spool.digest import KIND_COMMAND, KIND_NODE_DOWN, KIND_NODE_UP, KIND_RAISED, KIND_SKIPPED, RollingDigest
-from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer, forget_damaged
+from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer, files_put_aside, forget_damaged
 from smtpraft.spool.history_journal import LATE_MS, JournalBatch, JournalRecord
 from smtpraft.spool.queue import Queue
 from smtpraft.spool.read_barrier import is_binding
@@ -475,6 +475,31 @@ class SpoolMachine:
             shrink(self._store, is_disk_full=is_disk_full)
         except DAMAGE as error:  # reported and not raised: a node without peers may carry on
             self.reader.damaged(error)
+
+    def erase_finished(self, before_ms: int) -> bool:
+        """Delete the envelopes of older finished mail, and rewrite a small database; see `ErasingMachine`."""
+        store = self._store
+        try:
+            store.delete_history(before_ms)
+            erase_unused(store)
+        except (apsw.BusyError, apsw.FullError):
+            return False
+        except apsw.IOError as error:
+            if not store.refused(error):
+                raise
+            return False
+        except DAMAGE as error:  # as in `_shrink`
+            self.reader.damaged(error)
+        return True
+
+    def empty_journal(self) -> bool:
+        """Empty SQLite's WAL, which holds earlier versions of pages. Return False if a reader prevents that."""
+        with self._translate_damage():
+            return self._store.cut_log()
+
+    def files_put_aside(self) -> list[str]:
+        """Return the paths of the damaged database that was put aside, if there is one."""
+        return files_put_aside(self._path)
 
     def write_snapshot(self, path: str, *, force: bool = False) -> Applied:
         """Write the applied state, including the bodies of all queued messages, to the new file `path`.

@@ -25,7 +25,7 @@ from smtpraft.storage.disk import Disk, File
 from smtpraft.storage.errors import WalCorrupt
 from smtpraft.storage.hard_state_copy import Promise, Promises
 from smtpraft.storage.recovery import TORN_DIRECTORY, Replayed
-from smtpraft.storage.segments.segment import parse_segment_name
+from smtpraft.storage.segments.segment import parse_segment_name, sequence_in
 from smtpraft.storage.segments.spares import LOST_SUFFIX, SparePool
 
 log = logging.getLogger(__name__)
@@ -150,8 +150,10 @@ def remove_quarantined(disk: Disk, directory: str) -> None:
     disk.sync_directory(directory)
 
 
-def forget_damaged(disk: Disk, directory: str) -> None:
+def forget_damaged(disk: Disk, directory: str, before: int | None = None) -> None:
     """Remove the damaged segments and torn tails that are kept only for inspection.
+
+    With `before`, remove only those of the segments with a lower sequence number.
 
     Raises:
         OSError: the disk failed.
@@ -161,5 +163,9 @@ def forget_damaged(disk: Disk, directory: str) -> None:
     if TORN_DIRECTORY in names:
         kept += [f"{TORN_DIRECTORY}/{name}" for name in disk.list_directory(f"{directory}/{TORN_DIRECTORY}")]
     for name in kept:
-        disk.unlink(f"{directory}/{name}")
-        log.warning("removed to make room file=%s/%s", directory, name)
+        if before is None:
+            disk.unlink(f"{directory}/{name}")
+            log.warning("removed to make room file=%s/%s", directory, name)
+        elif sequence_in(name) < before:
+            disk.unlink(f"{directory}/{name}")
+            log.info("removed with the old part of the log file=%s/%s", directory, name)

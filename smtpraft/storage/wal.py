@@ -55,6 +55,7 @@ from smtpraft.storage.segments.segment import (
     SegmentHeader,
     begin_segment,
 )
+from smtpraft.storage.segments.spares import LOST_SUFFIX
 from smtpraft.storage.stats import WalStats
 
 log = logging.getLogger(__name__)
@@ -117,6 +118,7 @@ class Wal:
         self._last_term = 0
         self._floor = 1
         self._marked = 0  # The number of the last mark, which needs no further mark after it.
+        self._unneeded_index = 0  # The highest index that was passed to `compact` since the last `restart`.
 
         self._catalog = Catalog()
         self.index_lock = self._catalog.lock
@@ -207,6 +209,10 @@ class Wal:
     @property
     def _segments(self) -> list[Segment]:
         return self._catalog.segments
+
+    @property
+    def _next_sequence(self) -> int:
+        return self._segments[-1].header.sequence + 1
 
     @property
     def spares(self) -> int:
@@ -366,7 +372,7 @@ class Wal:
             self._sync()  # Later syncs go to the new file, and would not cover these batches.
         try:
             name, size_bytes, made = self._spares.take_or_make(needed_bytes)
-            segment = self._begin_segment(name, self._segments[-1].header.sequence + 1, size_bytes)
+            segment = self._begin_segment(name, self._next_sequence, size_bytes)
         except OSError as error:
             raise self._fail("begin a segment in", self._directory, error) from error
         self._promise(segment=segment.header.sequence)
@@ -483,8 +489,12 @@ class Wal:
         Raises:
             WalFailed, Stopped: as `write`.
         """
+        return self._compact(to_index)
+
+    def _compact(self, to_index: int) -> int:
         with self.write_lock:
             self._check_usable()
+            self._unneeded_index = max(self._unneeded_index, to_index)
             count = self._catalog.compactable(to_index)
             if not count:
                 return self._index.first_index
@@ -527,7 +537,7 @@ class Wal:
                 raise ValueError(f"{hard_state} does not fit a log that ends at {index}, after {self._hard_state}")
             self._promise(term=hard_state.term, vote=hard_state.vote)
             before = (self._floor, self._index, self._last_term, self._hard_state)
-            self._floor = self._segments[-1].header.sequence + 1
+            self._floor = self._next_sequence
             self._last_term, self._hard_state = term, hard_state
             self._catalog.index = EntryIndex(index)
             try:
@@ -536,6 +546,7 @@ class Wal:
                 self._floor, self._catalog.index, self._last_term, self._hard_state = before
                 raise
             self._promise(floor=segment.header.sequence, base_index=index, base_term=term)
+            self._unneeded_index = 0
             dropped = self._catalog.keep_only(segment)
         self._catalog.release(dropped)
         try:
@@ -560,13 +571,13 @@ class Wal:
         """
         self._spares.drop(0)
 
-    def forget_damaged(self) -> None:
-        """Delete the damaged segments and torn tails that are kept for inspection. Thread-safe.
+    def forget_damaged(self, before: int | None = None) -> None:
+        """Delete the damaged segments and torn tails that are kept for inspection; see `healing`. Thread-safe.
 
         Raises:
             OSError: the disk failed.
         """
-        forget_damaged(self._disk, self._directory)
+        forget_damaged(self._disk, self._directory, before)
 
     def compactable(self, to_index: int) -> bool:
         """True if `compact(to_index)` would free a segment. Thread-safe."""
@@ -575,6 +586,58 @@ class Wal:
     def prepare_spares(self) -> bool:
         """Create one spare if needed; return True to be called again at once. For use with `background=False`."""
         return self._spares.prepare()
+
+    # ------------------------------------------------------------------------------------------------------- erasing
+
+    def stop_recycling(self) -> int:
+        """Delete the spares, and never recycle a segment that exists now. Return the next segment's sequence number.
+
+        From that segment on, no file holds anything that was written before this call.
+
+        Raises:
+            OSError: the disk failed.
+        """
+        with self._spares.recycling:
+            self._spares.drop(0)
+            self._disk.sync_directory(self._directory)
+            with self.write_lock:  # A write may just be turning an old spare into a segment.
+                self._spares.recycles_from = self._next_sequence
+                return self._next_sequence
+
+    def recycle_from(self, sequence: int) -> None:
+        """Restore the result of `stop_recycling` after `open`."""
+        with self._spares.recycling:
+            self._spares.recycles_from = min(sequence, self._next_sequence)
+
+    def begin_clean_segment(self) -> bool:
+        """Begin the segment that `stop_recycling` has named, unless a write did. Return False if no spare is ready.
+
+        Raises:
+            WalFailed, Stopped: as `write`.
+        """
+        with self.write_lock:
+            self._check_usable()
+            if self._next_sequence <= self._spares.recycles_from:
+                if not self._spares.count:
+                    return False
+                try:
+                    self._roll(SEGMENT_HEADER_BYTES + 2 * MARK_BYTES)
+                except WalFull:
+                    return False
+            unneeded_index = max(self._unneeded_index, self._index.first_index - 1)
+        self._compact(unneeded_index)  # The segment that has just ended may hold no entry that is needed.
+        return True
+
+    def index_before(self, sequence: int) -> int:
+        """Return the index after which segment `sequence` begins, or 0 if the log has no such segment. Thread-safe."""
+        return self._catalog.index_before(sequence)
+
+    def files_put_aside(self) -> list[str]:
+        """Return the paths of the segments that are kept until lost entries are recovered. Raises OSError."""
+        names = self._disk.list_directory(self._directory)
+        return [f"{self._directory}/{name}" for name in names if name.endswith(LOST_SUFFIX)]
+
+    # ------------------------------------------------------------------------------------- opening, repair and closing
 
     def _begin(self, memory: Log) -> str:
         """Create the first segment of a new log, or of a log that lost all segments and restarts at its base."""

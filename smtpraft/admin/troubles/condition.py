@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from smtpraft.cluster.base.queries import NoArguments, Query
-from smtpraft.cluster.base.repairs import StateReport
+from smtpraft.cluster.base.repairs import ErasureReport, StateReport
 from smtpraft.runtime.addresses import host_of, is_loopback
 
 # With these limits, an answer fits in 12 KiB: release 0.2.0 cannot fetch a longer one.
@@ -17,6 +17,7 @@ OUTAGES_MAX: Final = 4
 FILTERS_MAX: Final = 5
 TASKS_MAX: Final = 10
 DOMAINS_MAX: Final = 3
+FILES_MAX: Final = 3
 TASK_BYTES_MAX: Final = 40
 NAME_BYTES_MAX: Final = 300
 PROBLEM_BYTES_MAX: Final = 250
@@ -125,6 +126,8 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     """Its own entry in `NodeStatus.stalled`."""
     database: StateReport | None = None
     """Set if its database is damaged or in dispute, or was rebuilt recently."""
+    erasure: ErasureReport | None = None
+    """Set if something keeps finished mail on its disk. Release 0.5.0 does not say."""
     refusing: list[RefusingRoute] = []
     """Release 0.4.0 says of each that it refuses nearly all mail. So the other routes are in `hindered`."""
     hindered: list[RefusingRoute] = []

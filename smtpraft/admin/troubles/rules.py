@@ -31,7 +31,7 @@ KINDS: Final = (
     *("majority", "restored", "document", "store", "relay", "refusals", "logins", "filter", "ready", "behind"),
     *("kept", "lost", "maildir", "ageing", "poison", "certificate"),
     *("way-out", "settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
-    *("backup", "load"),
+    *("backup", "erasing", "load"),
 )
 """In the order in which troubles of one level are listed."""
 HEALTHY: Final = "Healthy"
@@ -917,6 +917,20 @@ def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
             yield TroubleView("history", _WARNING, title, [condition.history_problem], remedy)
 
 
+def _erasing(facts: ClusterFacts) -> Iterator[TroubleView]:
+    for node, condition in facts.conditions.items():
+        if (report := condition.erasure) is None:
+            continue
+        if report.overdue:
+            title = f"{node} is late in erasing delivered mail from its disk"
+            remedy = "Remove the cause, and the node erases it by itself. Queued mail is not affected."
+            yield TroubleView("erasing", _WARNING, title, [f"Erasing waits because {report.overdue}."], remedy)
+        if report.set_aside:
+            title = f"{node} has set damaged files aside, and does not erase the mail in them"
+            remedy = "Delete them once `smtpraft status` reports no damage, and no mail is missing."
+            yield TroubleView("erasing", _NOTICE, title, report.set_aside, remedy)
+
+
 def _sightings(facts: ClusterFacts) -> Iterator[TroubleView]:
     if found := absence.outsiders(facts.seen):
         yield TroubleView(
@@ -967,6 +981,7 @@ RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_leaders, _stalls, _majority, _outages, _ways_out, _filters, _readiness, _lags, _queue, _certificates),
     *(_refusals, _losses, _routine_losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
+    _erasing,
     *(_backups, _load),
 ]
 

@@ -251,3 +251,20 @@ class VerifiedMachine(StateMachine, Protocol):
 
     def only_put_aside(self) -> Sequence[str]:
         """Name what the state that was put aside holds, and the current one has no trace of. Called from any thread."""
+
+
+@runtime_checkable
+class ErasingMachine(StateMachine, Protocol):
+    """A machine whose finished work must leave the disk. Only its node runs the rounds of `upkeep/erasure.py`."""
+
+    def erase_finished(self, before_ms: int) -> bool:
+        """Remove all traces of the work that ended before this cluster time. Return False to be called again.
+
+        Each node does this at a time of its own, so it must change neither the digest nor any later result.
+        """
+
+    def empty_journal(self) -> bool:
+        """Remove the earlier versions of the state from its files. Return False to be called again."""
+
+    def files_put_aside(self) -> list[str]:
+        """Return the paths of the files that `StateDamaged.put_aside` has left. Called from any thread."""

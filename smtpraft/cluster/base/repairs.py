@@ -45,3 +45,12 @@ class StateReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     unmatched: list[str] = []
     """The first few of the `unmatched_count` things that only the newest of those files holds."""
     unmatched_count: int = 0
+
+
+class ErasureReport(Struct, frozen=True, omit_defaults=True):
+    """What keeps finished work on the disk of a node that is meant to erase it. See `upkeep/erasure.py`."""
+
+    overdue: str = ""
+    """Why a round is hours late."""
+    set_aside: list[str] = []
+    """The files that a repair has set aside. No round deletes them: they may hold the only copy of some data."""

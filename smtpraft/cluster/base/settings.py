@@ -91,6 +91,8 @@ class NodeOptions:
     found: bool = _DEFAULTS.found
     hold_level: int | None = None
     """While this node is a member, neither the cluster's level nor the state machine's rises above this number."""
+    erasing: str = _DEFAULTS.erasing
+    """Only for the mail queue. The log of any other machine is compacted by its size alone."""
 
     def __post_init__(self) -> None:
         """Validate the options.

@@ -51,7 +51,7 @@ cdef class Driver:
     cdef public object fast_path
     cdef public object _applying
     cdef public object _turned
-    cdef public object _housekeeping
+    cdef public object housekeeping
     cdef public list pollers
     cdef public unsigned long long _retain_index
     cdef public Idle idle

@@ -212,7 +212,7 @@ class Driver:
         self.core.lease_held = self.contact.read_lease_held
         self.disk = DiskHealth(options, self.writer, self.applier, self.reader, runtime)
         self.appends = Appends(self.core, entries)
-        self._housekeeping = Housekeeping(
+        self.housekeeping = Housekeeping(
             options=options,
             core=core,
             entries=entries,
@@ -225,6 +225,7 @@ class Driver:
             damaged=self.damaged,
             on_failure=self._fail_threadsafe,
             clock=self.now,
+            cluster_clock=self.clock,
         )
         incarnation = int.from_bytes(runtime.random_bytes(8)) >> 1
         self.transport = runtime.transport(options, identity, self, incarnation, self.fail)
@@ -304,6 +305,7 @@ class Driver:
         self._awaiting_bodies.clear()
         self.writer_acks.close()
         self.healing.close()
+        self.housekeeping.close()
         await self.snapshots.close()
         self.membership.close()
         await self.transport.close()
@@ -670,8 +672,8 @@ class Driver:
 
     def _compact(self) -> None:
         """Work out how much of the log the members still need, and compact it if that is due."""
-        self._retain_index = self._housekeeping.retain_index(self.heartbeats, self.durable_index, self.leadership.since)
-        self._housekeeping.compact(self._retain_index)
+        self._retain_index = self.housekeeping.retain_index(self.heartbeats, self.durable_index, self.leadership.since)
+        self.housekeeping.compact(self._retain_index)
 
     # ---- in and out -------------------------------------------------------------------------------------------------
 
@@ -817,7 +819,7 @@ class Driver:
         self.snapshots.sweep(now)
         self.bodies.sweep(now)
         self._compact()
-        self._housekeeping.sweep(now, self.durable_index)
+        self.housekeeping.sweep(now, self.durable_index)
         self.membership.sweep(now)
         if self.core.role is Role.LEADER:
             self.clock.steer()
@@ -838,7 +840,7 @@ class Driver:
     def _may_rest(self, now: float) -> bool:
         if not self.idle.is_steady(now) or not self.idle.is_on_time(now) or not self._is_idle() or not self.running:
             return False
-        return not (self.pollers or len(self.proposals) or self.reads.waiting or self._housekeeping.is_busy(now))
+        return not (self.pollers or len(self.proposals) or self.reads.waiting or self.housekeeping.is_busy(now))
 
     def _begin_rest(self, now: float) -> None:
         self._rests = self._awaits_room = True

@@ -6,6 +6,7 @@
     install.snap                       completely received, verified and synced
     install.json                       the mark: an install is in progress
     rebuild.json                       the record of the last rebuild of the state; see `healing/rebuild.py`
+    erasure.json                       the last round of erasing; see `upkeep/erasure.py`
     members                            the members' addresses, for a rebuild; see `healing/addresses.py`
     outvoted-INDEX.snap                a verified state that this node gave up; only the operator deletes it
 
@@ -39,6 +40,7 @@ DESCRIPTION: Final = f"{INCOMING}.json"
 READY: Final = "install.snap"
 MARK: Final = "install.json"
 RECORD: Final = "rebuild.json"
+ERASURE: Final = "erasure.json"
 MEMBERS: Final = "members"
 OUTVOTED: Final = "outvoted-"
 SYNC_BYTES: Final = 8 * 1024 * 1024  # sync at this interval, so that neither the last sync nor the WAL's is slow
@@ -254,7 +256,7 @@ class SnapshotFiles:
 
     def read_record(self) -> bytes | None:
         """Return what `write_record` stored, or None."""
-        return self._read(RECORD) if RECORD in self._disk.list_directory(self.directory) else None
+        return self._read_if_any(RECORD)
 
     def write_record(self, record: bytes) -> None:
         """Durably store the record of a rebuild."""
@@ -262,7 +264,7 @@ class SnapshotFiles:
 
     def read_members(self) -> bytes | None:
         """Return what `write_members` stored, or None."""
-        return self._read(MEMBERS) if MEMBERS in self._disk.list_directory(self.directory) else None
+        return self._read_if_any(MEMBERS)
 
     def write_members(self, members: bytes) -> None:
         """Durably store the members' addresses."""
@@ -279,10 +281,23 @@ class SnapshotFiles:
         names = sorted(self._disk.list_directory(self.directory))
         return [self._path(name) for name in names if name.startswith(OUTVOTED) and name.endswith(".snap")]
 
+    # Erasing
+
+    def read_erasure(self) -> bytes | None:
+        """Return what `write_erasure` stored, or None."""
+        return self._read_if_any(ERASURE)
+
+    def write_erasure(self, record: bytes) -> None:
+        """Durably store the record of a round of erasing."""
+        self._write(ERASURE, record)
+
     # Helpers
 
     def _path(self, name: str) -> str:
         return f"{self.directory}/{name}"
+
+    def _read_if_any(self, name: str) -> bytes | None:
+        return self._read(name) if name in self._disk.list_directory(self.directory) else None
 
     def _read(self, name: str) -> bytes:
         file = self._disk.open(self._path(name))

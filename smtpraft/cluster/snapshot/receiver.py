@@ -1,7 +1,7 @@
 """Receives one snapshot at a time, and writes its chunks to disk in order, on a thread.
 
 As in etcd, the core learns of a snapshot only when it is complete and verified. An interrupted transfer keeps its
-chunks, even across a restart, and the next BEGIN for the same snapshot resumes it.
+chunks for an hour, even across a restart, and the next BEGIN for the same snapshot resumes it.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 from concurrent.futures import Executor
+from math import inf
 from typing import Final, TypeVar
 
 from smtpraft.cluster.base.clock import passed_s
@@ -36,6 +37,7 @@ log = logging.getLogger("smtpraft.cluster.snapshot_receiver")
 T = TypeVar("T")
 
 QUEUED_BYTES_MAX: Final = 4 * CHUNK_BYTES_MAX  # a sender's window and one chunk
+ABANDONED_S: Final = 3600.0  # the sender has long deleted its copy by then
 
 
 class SnapshotReceiver:
@@ -71,6 +73,7 @@ class SnapshotReceiver:
         self.received_bytes = 0
         self.times = Durations(SNAPSHOT_BUCKETS_S)
         self._began = 0.0
+        self._abandoned_at = clock() + ABANDONED_S  # infinite while a frame is processed, or if no chunks are left
 
     def start(self) -> None:
         """Start the task that processes received frames."""
@@ -81,9 +84,19 @@ class SnapshotReceiver:
         part = self._part
         return (part.offset, part.info.size_bytes) if part is not None else None
 
+    def sweep(self, now: float) -> None:
+        """Delete the chunks of a transfer that nobody has resumed. Call this periodically."""
+        if now >= self._abandoned_at:
+            self._abandoned_at = inf
+            self._close_part()
+            self._writer.submit(self._files.discard)
+
     async def close(self) -> None:
         """Stop receiving. The chunks received so far stay on disk for the next start."""
         await self._tasks.close()
+        self._close_part()
+
+    def _close_part(self) -> None:
         if self._part is not None:
             self._writer.submit(self._part.close)  # runs after the write in progress
             self._part = None
@@ -112,6 +125,7 @@ class SnapshotReceiver:
     async def _run(self) -> None:
         while True:
             peer, term, item = await self._queue.get()
+            self._abandoned_at = inf
             try:
                 if isinstance(item, Chunk):
                     await self._take(peer, item)
@@ -125,6 +139,7 @@ class SnapshotReceiver:
                 await self._drop(discard=error.errno in NO_SPACE)  # frees space for the log
                 self._refuse(peer, item.id)
             finally:
+                self._abandoned_at = self._clock() + ABANDONED_S
                 if isinstance(item, Chunk):
                     self._queued_bytes -= len(item.data)
 

@@ -211,7 +211,7 @@ class Snapshots:
         self.may_replace: Callable[[], bool] = lambda: True
         """Returns False while a leader's snapshot must not replace this node's state. The leader tries again."""
         self._rebuilder = rebuilder
-        self._files = files
+        self.files = files
         self._machine = machine
         self._applier = applier
         self._entries = entries
@@ -351,7 +351,8 @@ class Snapshots:
         self.sender.start(message.to, message.term, copy)
 
     def sweep(self, now: float) -> None:
-        """Delete the copy if it is not in use, and is either outdated or has been idle for `COPY_IDLE_S`."""
+        """Delete an abandoned incoming snapshot, and a copy that is unused and either outdated or idle."""
+        self.receiver.sweep(now)
         copy = self._copy
         if copy is None or copy.users:
             return
@@ -407,7 +408,7 @@ class Snapshots:
         """
         copy = await self._make()
         try:
-            await self.run(lambda: self._files.keep_outvoted(copy.info, copy.path))
+            await self.run(lambda: self.files.keep_outvoted(copy.info, copy.path))
         finally:
             self._remove(copy.path)
 
@@ -417,14 +418,14 @@ class Snapshots:
 
     def _remove(self, path: str) -> None:
         with contextlib.suppress(RuntimeError):  # the pool is shut down; the next start deletes the file
-            self._maker.submit(self._files.remove, path)
+            self._maker.submit(self.files.remove, path)
 
     async def _make(self, force: bool = False) -> Copy:
         """Have the machine write a copy, on a thread and while applying continues. One copy is made at a time."""
         loop = asyncio.get_running_loop()
         async with self._making:
             id = self._random_bytes(ID_BYTES).hex()
-            path = self._files.copy_path(id)
+            path = self.files.copy_path(id)
             began = self._clock()
             self._freezes += 1
             work = loop.run_in_executor(self._maker, self._write, path, force)
@@ -508,7 +509,7 @@ class Snapshots:
         if term != FOR_REBUILD:
             self._guard(lambda: self._offer_to_core(peer, term, info))
         elif not self._rebuilder.received(info):
-            self._disk.submit(self._files.drop_ready)
+            self._disk.submit(self.files.drop_ready)
 
     def _offer_to_core(self, peer: NodeId, term: int, info: SnapshotInfo) -> None:
         """Offer a completely received snapshot to the core, which decides whether to restore from it."""
@@ -520,7 +521,7 @@ class Snapshots:
         if self._core.pending_snapshot_index == info.index:
             self._ready = info
         else:
-            self._disk.submit(self._files.drop_ready)
+            self._disk.submit(self.files.drop_ready)
 
     def install(self, meta: SnapshotMeta) -> None:
         """Queue the install on the WAL writer's thread, so that it runs between the earlier and the later writes."""
@@ -533,11 +534,11 @@ class Snapshots:
         def replace_state() -> None:
             nonlocal in_place
             if not in_place:  # the job is retried if a later step finds the disk full
-                self._applier.do(lambda: self._applier.install(self._files.ready_path))
+                self._applier.do(lambda: self._applier.install(self.files.ready_path))
                 in_place = True
 
         def job() -> None:
-            install(self._files, self._wal, info, hard_state, replace_state)
+            install(self.files, self._wal, info, hard_state, replace_state)
 
         self._writer.submit_job(job, lambda: self._installed(info))
 

@@ -81,6 +81,13 @@ class Compaction:
         self._running = False
         self._log_at = self._not_before = self._room_at = 0.0
         self.compacted_entries = 0
+        self.wanted_index = 0
+        """Compact up to here however short the log is, as far as it is applied and no reachable member needs it."""
+
+    @property
+    def is_freeing(self) -> bool:
+        """True until the last step has given its segments up."""
+        return self._recycled is not None and not self._recycled.done()
 
     def consider(self, retain_index: int, on_failure: Callable[[BaseException], None]) -> None:
         """Start a compaction step if one is due. No reachable member needs the entries up to `retain_index`."""
@@ -92,6 +99,8 @@ class Compaction:
         to_index = self._target(retain_index)
         if to_index <= self._log.prev_index and self._disk.nearly_full:
             to_index = self._target_without_room(retain_index, now)
+        if to_index <= self._log.prev_index < self.wanted_index:
+            to_index = self._target_on_request(retain_index)
         if to_index > self._log.prev_index:
             self._begin_step(to_index, on_failure)
 
@@ -101,7 +110,7 @@ class Compaction:
         to_index = entries.upto_bytes(entries.first_index, to_index, max(least_bytes, share_bytes))
         if surplus_bytes is None or share_bytes >= least_bytes or self._disk.short_of_room:
             prepare = partial(self._prepare, to_index)
-        elif self._recycled is None or self._recycled.done():
+        elif not self.is_freeing:
             applied = self._applier.applied_index
             log_bytes = entries.size_bytes(entries.first_index, applied)
             prepare = partial(self._headroom.prepare, self._stops(to_index), applied, log_bytes)
@@ -157,6 +166,10 @@ class Compaction:
         if not self._wal.compactable(to_index):
             return 0  # It would not free a segment.
         return min(to_index, self._log.prev_index + STEP_ENTRIES)
+
+    def _target_on_request(self, retain_index: int) -> int:
+        """Like `_target`, but for `wanted_index`."""
+        return min(self.wanted_index, self._applier.applied_index, retain_index, self._log.prev_index + STEP_ENTRIES)
 
     def _held_too_much(self, wanted: int, retain_index: int) -> bool:
         """True if the log holds too much for members that are behind. They will then need a snapshot."""

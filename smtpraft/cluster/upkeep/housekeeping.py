@@ -1,4 +1,4 @@
-"""Runs a node's log maintenance: compaction, scrubbing, the end of an abstention, and freeing space on a full disk."""
+"""Runs a node's log maintenance: compaction, erasing, scrubbing, the end of an abstention, and freeing disk space."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 
 from smtpraft import fastlog
-from smtpraft.cluster.base.machine import StateMachine
+from smtpraft.cluster.base.clock import StampClock
+from smtpraft.cluster.base.machine import ErasingMachine, StateMachine
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.snapshot.snapshots import Snapshots
@@ -15,6 +16,7 @@ from smtpraft.cluster.state.log_loss import Abstention
 from smtpraft.cluster.upkeep import retention
 from smtpraft.cluster.upkeep.compaction import Compaction
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
+from smtpraft.cluster.upkeep.erasure import Erasure, ErasureParts
 from smtpraft.cluster.upkeep.free_space import SpaceReclaimer
 from smtpraft.cluster.upkeep.scrubbing import Scrubbing
 from smtpraft.consensus.messages import Role
@@ -40,6 +42,7 @@ class Housekeeping:
         damaged: Callable[[BaseException], None],
         on_failure: Callable[[BaseException], None],
         clock: Callable[[], float],
+        cluster_clock: StampClock,
     ) -> None:
         """`damaged` is called for a corrupt log, and `on_failure` for any other error. Both must be thread-safe."""
         self._core = core
@@ -53,6 +56,17 @@ class Housekeeping:
         self._compaction = Compaction(
             entries, wal, machine, applier, files, options, snapshots, disk, forget=core.compact, clock=clock
         )
+        self.erasure: Erasure | None = None
+        if isinstance(machine, ErasingMachine):
+            parts = ErasureParts(
+                options, core, wal, machine, applier, snapshots, disk, self._compaction, files, cluster_clock
+            )
+            self.erasure = Erasure(parts, on_failure)
+
+    def close(self) -> None:
+        """Begin no further work."""
+        if self.erasure is not None:
+            self.erasure.close()
 
     def retain_index(self, heartbeats: Heartbeats, durable_index: int, leader_since: float) -> int:
         """Return the index up to which no reachable member needs the log. A follower gets it from the leader."""
@@ -69,10 +83,12 @@ class Housekeeping:
 
     def is_busy(self, now: float) -> bool:
         """True if work is under way that takes one step in each sweep."""
-        return self._scrubbing.is_busy(now)
+        return self._scrubbing.is_busy(now) or (self.erasure is not None and self.erasure.is_busy)
 
     def sweep(self, now: float, durable_index: int) -> None:
         """Run the other maintenance tasks that are due. Call this several times a second."""
         self._relief.sweep()
         self._abstention.watch(durable_index)
         self._scrubbing.sweep(now, min(durable_index, self._core.commit_index))
+        if self.erasure is not None:
+            self.erasure.sweep(now)

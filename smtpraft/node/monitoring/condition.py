@@ -12,6 +12,7 @@ from typing import Final, Literal, NamedTuple
 from smtpraft.admin.domains import DomainView
 from smtpraft.admin.troubles.condition import (
     DOMAINS_MAX,
+    FILES_MAX,
     FILTERS_MAX,
     NAME_BYTES_MAX,
     OUTAGES_MAX,
@@ -28,7 +29,8 @@ from smtpraft.admin.troubles.condition import (
 )
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S
 from smtpraft.cluster.base.queries import NoArguments
-from smtpraft.cluster.base.repairs import StateReport
+from smtpraft.cluster.base.repairs import ErasureReport, StateReport
+from smtpraft.cluster.node import ServiceHooks
 from smtpraft.config import configured_filters
 from smtpraft.delivery.attempt import FailureScope, RecipientResult
 from smtpraft.delivery.destination import DestinationQueue, Outage
@@ -158,6 +160,7 @@ class OwnCondition:
             ignored_settings=document.ignored,
             stall=node.status().stalled.get(node.id, ""),
             database=None if (database := node.state_report()) == StateReport() else database,
+            erasure=self._erasure(),
             refusing=[route for route in routes if route.refuses_all],
             hindered=[route for route in routes if not route.refuses_all],
             aged_messages=aged_messages,
@@ -264,6 +267,13 @@ class OwnCondition:
                 reason = cut(reason or "no connection", REASON_BYTES_MAX)
                 is_critical = cause != "account" or destination not in warnings
                 yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting, cause, is_critical)
+
+    def _erasure(self) -> ErasureReport | None:
+        report = ServiceHooks(self._parts.node).erasure_report()
+        if report == ErasureReport():
+            return None
+        files = [cut(path, NAME_BYTES_MAX) for path in report.set_aside[:FILES_MAX]]
+        return ErasureReport(cut(report.overdue, PROBLEM_BYTES_MAX), files)
 
     def _no_way_out(self) -> list[NoWayOut]:
         """Return the first destinations that only other nodes reach, the operator's own before other domains."""

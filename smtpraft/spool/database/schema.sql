@@ -91,7 +91,7 @@ CREATE TABLE nodes (
     up INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
-CREATE TABLE history (              -- a ring: the last 10,000 messages that left
+CREATE TABLE history (              -- a ring: the last 10,000 messages that left, unless this node erased them
     slot INTEGER PRIMARY KEY,
     message INTEGER NOT NULL,
     ended_index INTEGER NOT NULL,

@@ -31,7 +31,7 @@ from smtpraft.spool.database.total import FORMAT_WITH_FINGERPRINTS, FORMAT_WITH_
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer, SpoolUnusable
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, Extras, QueuedMessage
 from smtpraft.spool.types import ORDINAL_BITS, PAGE_RECIPIENTS, BodyPart, Recipient
-from smtpraft.storage.disk_space import look
+from smtpraft.storage.disk_space import Room, look
 from smtpraft.types import NodeId
 
 APPLICATION_ID: Final = 0x736D7471  # "smtq"
@@ -41,6 +41,7 @@ SQLITE_VERSION_MIN: Final = 3_051_003
 WAL_KEPT_BYTES: Final = 32 * 1024 * 1024
 BUSY_MS: Final = 10_000  # an operator may open the file with other tools
 CACHE_KIB: Final = 16 * 1024
+ZEROING_LEAVES_BYTES: Final = 256 * 1024 * 1024  # of free space; by default, a disk with less is close to nearly full
 
 HISTORY_MESSAGES: Final = 10_000
 
@@ -129,6 +130,7 @@ class Store:
         """The format of the open database. It rises with the cluster's level; see `upgrade`."""
         self._connection: apsw.Connection | None = None
         self._cursor: apsw.Cursor
+        self._was_rolled_back = False  # the last transaction failed, perhaps for lack of space
 
     @property
     def has_total(self) -> bool:
@@ -168,6 +170,7 @@ class Store:
                 "temp_store = MEMORY",
                 "trusted_schema = OFF",
                 "recursive_triggers = ON",
+                "secure_delete = ON",
             ):
                 self._cursor.execute(f"PRAGMA {pragma}").fetchall()
             connection.set_wal_hook(self._committed)
@@ -259,9 +262,11 @@ class Store:
 
     def commit(self) -> None:
         self._cursor.execute("COMMIT")
+        self._was_rolled_back = False
 
     def rollback(self) -> None:
         """Roll the transaction back, unless an error has already done so."""
+        self._was_rolled_back = True
         if self._connection is not None:
             if self._connection.in_transaction:
                 self._cursor.execute("ROLLBACK")
@@ -295,19 +300,21 @@ class Store:
         with contextlib.suppress(apsw.BusyError, apsw.FullError):
             move_pages(self._connection)
 
-    def cut_log(self) -> None:
-        """Checkpoint the whole WAL and truncate it to free its space, unless a reader or the disk forbids that."""
+    def cut_log(self) -> bool:
+        """Checkpoint the whole WAL and truncate it. Return False if a reader or the disk forbids that."""
         assert self._connection is not None
         self._connection.set_busy_timeout(0)
         try:
             with contextlib.suppress(apsw.BusyError, apsw.FullError):
-                self._cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+                [(is_blocked, _, _)] = self._cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+                return not is_blocked
         except apsw.IOError as error:
             failed_sync = getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_FSYNC
             if failed_sync or self._connection.system_errno != errno.EROFS:
                 raise
         finally:
             self._connection.set_busy_timeout(BUSY_MS)
+        return False
 
     def set_meta(
         self, applied_index: int, stamp_ms: int, digest: bytes, point: tuple[int, bytes], counters: str, notes: bytes
@@ -370,7 +377,33 @@ class Store:
         self._each("DELETE FROM recipients WHERE message", numbers)
 
     def delete_bodies(self, parts: Sequence[int]) -> None:
-        self._each("DELETE FROM bodies WHERE part", parts)
+        """Delete these copies, and overwrite them if the disk has room: the zeros pass through the WAL."""
+        if not parts:
+            return
+        self._cursor.execute(f"PRAGMA secure_delete = {'ON' if self._has_room_to_zero(parts) else 'FAST'}").fetchall()
+        try:
+            self._each("DELETE FROM bodies WHERE part", parts)
+        finally:
+            self._cursor.execute("PRAGMA secure_delete = ON").fetchall()
+
+    def _has_room_to_zero(self, parts: Sequence[int]) -> bool:
+        if self._was_rolled_back:  # a quota does not show in the free space
+            return False
+        sizes = self._column(
+            "SELECT length(content) FROM bodies WHERE part IN (SELECT value FROM json_each(?))", (_json(parts),)
+        )
+        try:
+            return 2 * sum(sizes) + ZEROING_LEAVES_BYTES <= self.room().free_bytes
+        except OSError:
+            return False
+
+    def room(self) -> Room:
+        """Return the free space of the database's disk. Raises OSError."""
+        return look(os.path.dirname(os.path.abspath(self.path)))
+
+    def delete_history(self, before_ms: int) -> None:
+        """Delete the envelopes of the messages that ended before this time. Neither digest nor total covers them."""
+        self._cursor.execute("DELETE FROM history WHERE ended_ms < ?", (before_ms,))
 
     def _each(self, statement: str, numbers: Sequence[int]) -> None:
         if len(numbers) == 1:

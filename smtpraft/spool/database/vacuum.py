@@ -1,4 +1,4 @@
-"""Returns the unused space of the database and of its WAL to the file system.
+"""Rewrites the database, to return its unused space to the file system, and to erase what that space holds.
 
 SQLite keeps free pages for future rows, so the file would stay large after a long queue is delivered. VACUUM rewrites
 the live data, and nothing is applied meanwhile. So it waits until little is live, unless the disk is full.
@@ -14,7 +14,6 @@ from typing import Final
 import apsw
 
 from smtpraft.spool.database.store import PAGE_COUNTS, Store
-from smtpraft.storage.disk_space import look
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +31,7 @@ def shrink(store: Store, *, is_disk_full: bool) -> int:
     Raises:
         apsw.Error: the database is damaged, or the disk failed.
     """
-    page_bytes, pages, free_pages = map(int, store.cursor().execute(PAGE_COUNTS).get)
-    live_bytes, free_bytes = (pages - free_pages) * page_bytes, free_pages * page_bytes
+    live_bytes, free_bytes = _live_and_free_bytes(store)
     unused_bytes = _files_bytes(store) - live_bytes
     if not is_disk_full and unused_bytes <= UNUSED_BYTES_MAX:
         return 0
@@ -41,18 +39,41 @@ def shrink(store: Store, *, is_disk_full: bool) -> int:
         store.cut_log()
     # If it never rewrites more than it frees, a queue that drains costs only a few runs.
     live_bytes_max = FULL_LIVE_BYTES_MAX if is_disk_full else min(LIVE_BYTES_MAX, free_bytes)
-    room = look(os.path.dirname(os.path.abspath(store.path)))  # VACUUM first writes the new pages to the WAL
-    if free_bytes < FREE_BYTES_MIN or live_bytes > min(live_bytes_max, room.free_bytes // 2) or room.read_only:
-        return 0
     began = monotonic()
-    try:
-        store.cursor().execute("VACUUM")
-    except (apsw.BusyError, apsw.FullError, apsw.IOError) as error:
-        log.warning("database not shrunk path=%s error=%s", store.path, error)
+    if free_bytes < FREE_BYTES_MIN or live_bytes > live_bytes_max or not _vacuum(store, live_bytes):
         return 0
     store.cut_log()
     log.info("database shrunk path=%s bytes=%d seconds=%.2f", store.path, free_bytes, monotonic() - began)
     return free_bytes
+
+
+def erase_unused(store: Store) -> None:
+    """Run VACUUM if little is live. Thread and errors are as for `shrink`.
+
+    `secure_delete` overwrites what is deleted. It misses what an earlier release has deleted, what was deleted on a
+    full disk, and the traces of rows that SQLite had moved.
+    """
+    live_bytes, _ = _live_and_free_bytes(store)
+    if live_bytes <= LIVE_BYTES_MAX:
+        _vacuum(store, live_bytes)
+
+
+def _vacuum(store: Store, live_bytes: int) -> bool:
+    """Rewrite the database; return False if that is not possible now."""
+    room = store.room()
+    if live_bytes > room.free_bytes // 2 or room.read_only:  # VACUUM first writes the new pages to the WAL
+        return False
+    try:
+        store.cursor().execute("VACUUM")
+    except (apsw.BusyError, apsw.FullError, apsw.IOError) as error:
+        log.warning("database not shrunk path=%s error=%s", store.path, error)
+        return False
+    return True
+
+
+def _live_and_free_bytes(store: Store) -> tuple[int, int]:
+    page_bytes, pages, free_pages = map(int, store.cursor().execute(PAGE_COUNTS).get)
+    return (pages - free_pages) * page_bytes, free_pages * page_bytes
 
 
 def _files_bytes(store: Store) -> int:

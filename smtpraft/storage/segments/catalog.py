@@ -80,6 +80,11 @@ class Catalog:
         with self.changed:
             return compactable(self.segments, self.index.last_index, to_index)
 
+    def index_before(self, sequence: int) -> int:
+        """Return the index after which segment `sequence` begins, or 0 if the log has no such segment."""
+        with self.changed:
+            return next((each.header.prev_index for each in self.segments if each.header.sequence == sequence), 0)
+
     def drop(self, count: int) -> list[Segment]:
         """Remove the `count` oldest segments and return them. The caller must `release` them."""
         with self.changed:

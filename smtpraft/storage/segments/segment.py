@@ -112,6 +112,12 @@ def parse_segment_name(name: str) -> tuple[int, int] | None:
     return (int(found[1], 16), int(found[2], 16)) if found else None
 
 
+def sequence_in(name: str) -> int:
+    """Return the sequence number of the segment whose name is a part of `name`, or 0 if there is none."""
+    found = _SEGMENT_NAME.search(name)
+    return int(found[1], 16) if found else 0
+
+
 def encode_segment_header(header: SegmentHeader) -> bytes:
     """Return the 4096 bytes of a segment's first block."""
     node = header.node_id.encode()

@@ -13,13 +13,14 @@ import logging
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from threading import Condition, Event, Thread
+from threading import Condition, Event, Lock, Thread
 from typing import Final
 
 from smtpraft.storage.batch import BATCH_ALIGN_BYTES
 from smtpraft.storage.disk import Disk
 from smtpraft.storage.disk_space import look
 from smtpraft.storage.errors import NO_SPACE, WalFull
+from smtpraft.storage.segments.segment import sequence_in
 
 log = logging.getLogger("smtpraft.storage.spares")
 
@@ -69,6 +70,10 @@ class SparePool:
         self._full = False
         self._closed = Event()
         self._thread: Thread | None = None
+        self.recycling = Lock()
+        """Held while segments become spares."""
+        self.recycles_from = 0
+        """Segments with a lower sequence number are deleted instead. Hold `recycling` to change it."""
 
     @property
     def count(self) -> int:
@@ -200,16 +205,20 @@ class SparePool:
         return len(self._ready) < self._wanted
 
     def recycle(self, names: Sequence[str]) -> None:
-        """Turn obsolete segments into spares. Delete those with a non-standard size, and any surplus.
+        """Turn obsolete segments into spares. Delete those before `recycles_from` or of another size, and any surplus.
 
         Raises:
             OSError: the disk failed. Some segments may be renamed and others not; recovery accepts both.
         """
+        with self.recycling:
+            self._recycle(names)
+
+    def _recycle(self, names: Sequence[str]) -> None:
         spares: list[str] = []
         for name in names:
             path = f"{self._directory}/{name}"
             with self._changed:
-                keep = len(self._ready) + len(spares) < self._max
+                keep = len(self._ready) + len(spares) < self._max and sequence_in(name) >= self.recycles_from
                 spare = f"{self._next_number:016x}.spare"
                 self._next_number += 1
             if keep and has_size(self._disk, path, self._size_bytes) and self._renamed(path, spare):

@@ -57,7 +57,7 @@ class Cluster:
         self.internet = VirtualInternet(self.timeline, lambda: 1000)
         self.hosts: dict[NodeId, Host] = {}
         self.invariants = Invariants(self.hosts)
-        self.reference = Reference(directory, self.invariants)
+        self.reference = Reference(directory, self.invariants, erases=plan.has("erase"))
         self.clocks = Clocks(plan)
         self.leases = Leases(plan, lambda: self.timeline.now)
         self.snapshots = SnapshotChecker()

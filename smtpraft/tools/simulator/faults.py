@@ -21,7 +21,7 @@ AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-r
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
     | {"drills", "exile", "slow-copy", "poison", "half-replaced", "lost-commit", "document", "bodies"}
-    | {"keys", "forget-keys", *WITH_MAIL}
+    | {"keys", "forget-keys", "erase", *WITH_MAIL}
 )
 """Faults that are conditions of a whole run rather than events."""
 

@@ -238,6 +238,17 @@ class ObservedWal(Wal):
             host.maybe_crash("crash-cut", times=10)
         return count
 
+    def stop_recycling(self) -> int:
+        with self.host.crash_point("crash-persist", times=10, early=False):
+            return super().stop_recycling()
+
+    def begin_clean_segment(self) -> bool:
+        self.prepare_spares()  # The writer does that only after a write.
+        with self.host.crash_point("crash-persist", operations=20, times=10, early=False):
+            has_begun = super().begin_clean_segment()
+        self.host.maybe_crash("crash-cut", times=10)
+        return has_begun
+
     def end_abstention(self) -> None:
         super().end_abstention()
         self.host.healed()
@@ -275,6 +286,10 @@ class ObservedMachine(SpoolMachine):
         safe = super().checkpoint()
         self.host.checkpointed(self, safe)
         return safe
+
+    def empty_journal(self) -> bool:
+        self.host.maybe_crash("crash-apply", times=10)
+        return super().empty_journal()
 
     def _sync(self) -> None:
         if self.host.disk.capacity_bytes is not None:

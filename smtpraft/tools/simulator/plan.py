@@ -6,8 +6,8 @@ else, one uses one to three kinds, and two use a random subset.
 
 Odd seeds instead cycle through the `TARGETED` plans. Each aims at one narrow race, with parameters that make it
 frequent. Seeds that end in 2 cycle through `FURTHER_TARGETED`, the seeds 4, 24, 44 … through `WITH_DOCUMENT`, the
-seeds 18, 38, 58 … through `WITH_SICKNESS`, the seeds 20, 60, 100 … through `WITH_BODIES`, and the seeds 26, 66, 106 …
-through `WITH_KEYS`.
+seeds 18, 38, 58 … through `WITH_SICKNESS`, the seeds 20, 60, 100 … through `WITH_BODIES`, the seeds 26, 66, 106 …
+through `WITH_KEYS`, and the seeds 8, 48, 88 … through `WITH_ERASING`.
 """
 
 from __future__ import annotations
@@ -74,6 +74,7 @@ LATE: Final = (
     "bodies",
     "keys",
     "forget-keys",
+    "erase",
 )
 """Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
@@ -318,6 +319,25 @@ _MANY_KEYS: Final[Choices] = {
     "inflight_messages": (16,),
 }
 
+WITH_ERASING: Final = (
+    "erase power torn crash crash-persist crash-apply",
+    "erase full crash-recovery power crash",
+    "erase lag partition usurp stall",
+    "erase damage rot crash power",
+    "erase power crash-all crash-cut eio",
+    "erase membership isolate-leader crash-install",
+    "erase bad-row stale-page wrong-digest sick-drills",
+    "erase wipe crash wall-jump",
+)
+"""The faults of the runs in which each node erases old mail every few seconds. Nothing else compacts their logs."""
+_ERASING: Final[Choices] = {
+    **_UNCUT,
+    "nodes": (3, 3, 5),
+    "append_bytes": (4_000,),
+    "inflight_messages": (16,),
+    "write_every_us": (200_000, 1_000_000),
+}
+
 WITH_SICKNESS: Final = (
     "hung-disk crash",
     "small-mtu transfer",
@@ -434,6 +454,8 @@ class Plan:
             drawn = frozenset(kinds.split())
         elif only is None and seed % 40 == 26:
             drawn, targeted = frozenset(WITH_KEYS[seed // 40 % len(WITH_KEYS)].split()), {"nodes": (3, 3, 5)}
+        elif only is None and seed % 40 == 8:
+            drawn, targeted = frozenset(WITH_ERASING[seed // 40 % len(WITH_ERASING)].split()), _ERASING
         elif only is None and seed % 20 == 18:
             drawn = frozenset(WITH_SICKNESS[seed // 20 % len(WITH_SICKNESS)].split()) | {"sick-drills"}
         faults = drawn if only is None else only
@@ -442,7 +464,7 @@ class Plan:
             targeted = _MANY_KEYS
         if not faults.isdisjoint((*SICK, *SICK_DRILLS)):
             targeted = _SICK
-        if not faults.isdisjoint((*WITH_MAIL, "document", "keys", *SICK, *SICK_DRILLS)):
+        if not faults.isdisjoint((*WITH_MAIL, "document", "keys", "erase", *SICK, *SICK_DRILLS)):
             faults |= {"mail"}
         # Some runs use the product's default tick; most use coarser ones, which simulate faster.
         tick_ms, election_ticks, heartbeat_ticks = draw.choice(

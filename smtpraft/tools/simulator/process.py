@@ -60,6 +60,7 @@ from smtpraft.tools.simulator.violation import Violation
 from smtpraft.types import NodeId
 
 LEASE_MS: Final = 2000
+ERASE_EVERY_MS: Final = 1500
 SLOW_COPY_US: Final = 400_000  # long enough for the members to change between a copy and its checksum
 PENDING_BYTES_MAX: Final = 200_000
 SECRET: Final = b"a node that has none, and knows of no others, listens to nobody"
@@ -109,6 +110,7 @@ def options_of(host: Host) -> Options:
         secret=SECRET,
         lease_reads=plan.lease_reads,
         inflight_messages=plan.inflight_messages,
+        erasing="on" if plan.has("erase") else "off",
     )
 
 
@@ -168,6 +170,9 @@ class Process(Driver):
             _runtime(host, loop),
         )
         self.machine.read_entry = self._command_at
+        assert self.housekeeping.erasure is not None
+        self.erasure = self.housekeeping.erasure
+        self.erasure.every_ms, self.erasure.check_every_s = ERASE_EVERY_MS, 0.25
         self.log_writer = cast(VirtualWriter, self.writer)
         self.wires = cast(VirtualTransport, self.transport)
         self.appends = Appends(self.core, self.log, piece_bytes_max=plan.piece_bytes)

@@ -19,6 +19,7 @@ from smtpraft.tools.simulator.faults import Faults
 from smtpraft.tools.simulator.host import Host
 from smtpraft.tools.simulator.liveness.phase import Liveness
 from smtpraft.tools.simulator.mail.document import DocumentChanges
+from smtpraft.tools.simulator.mail.erasure_drill import ErasureDrill
 from smtpraft.tools.simulator.mail.greylist import Greylisting
 from smtpraft.tools.simulator.mail.kept_drill import KeptDrill
 from smtpraft.tools.simulator.mail.poison_drill import PoisonDrill
@@ -115,6 +116,8 @@ class World(Cluster):
         self._wait_agreed(core)
         if self.traffic is not None:
             self._deliver(self.traffic)
+            if self.plan.has("erase"):
+                ErasureDrill(self, self.traffic).run()
             self._wait_agreed(core)
         for host in self.serving(core):
             assert host.process is not None

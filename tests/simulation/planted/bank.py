@@ -11,6 +11,7 @@ from typing import Final
 from .bank_bodies import BODIES
 from .bank_cluster import CLUSTER
 from .bank_distance import DISTANCE
+from .bank_erasing import ERASING
 from .bank_keys import KEYS
 from .bank_lane import LANE
 from .bank_service import SERVICE
@@ -594,4 +595,5 @@ BANK: Final = (
     *SICK,
     *FORBIDDING,
     *KEYS,
+    *ERASING,
 )

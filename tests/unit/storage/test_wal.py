@@ -587,3 +587,61 @@ def test_a_restart_without_room_changes_nothing() -> None:
     disk.capacity_bytes = None
     wal.restart(100, 3, HardState(4, "node-2", 100))
     assert (wal.first_index, wal.last_index) == (101, 100)
+
+
+# -------------------------------------------------------------------------------------------------------------- erasing
+
+
+def files_with(disk: SimulatedDisk, text: bytes) -> list[str]:
+    return [name for name in names(disk) if text in disk.contents(f"/data/wal/{name}")]
+
+
+def begin_clean(wal: Wal) -> int:
+    sequence = wal.stop_recycling()
+    assert not wal.begin_clean_segment()
+    prepare(wal)
+    assert wal.begin_clean_segment()
+    return sequence
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_nothing_from_before_a_clean_segment_stays_in_a_recycled_file(restarts: bool) -> None:
+    disk, log = SimulatedDisk(), Log()
+    wal, _ = open_wal(disk, log)
+    for _ in range(8):
+        append(wal, log, b"private " * 3000)
+    wal.compact(4)
+    assert any(name.endswith(".spare") for name in files_with(disk, b"private"))
+    sequence = begin_clean(wal)
+    if restarts:
+        disk, log = disk.crash(PowerLoss.NOTHING), Log()
+        wal, _ = open_wal(disk, log)
+        wal.recycle_from(sequence)
+    for _ in range(6):
+        append(wal, log, b"public " * 3000)
+    assert wal.compact(wal.index_before(sequence)) == 9
+    assert files_with(disk, b"private") == []
+    wal.compact(log.last_index)
+    assert any(name.endswith(".spare") for name in files_with(disk, b"public")), "later segments are recycled"
+
+
+def test_clean_segments_do_not_pile_up_in_an_idle_log() -> None:
+    disk, log = SimulatedDisk(), Log()
+    wal, _ = open_wal(disk, log)
+    append(wal, log, b"private")
+    wal.compact(1)
+    for _ in range(3):
+        begin_clean(wal)
+        assert (wal.usage()[0], files_with(disk, b"private")) == (1, [])
+    _, recovery = open_wal(disk.crash(PowerLoss.NOTHING))
+    assert (recovery.first_index, recovery.last_index, recovery.hard_state.term) == (2, 1, 1)
+
+
+def test_a_segment_that_a_write_has_begun_counts_as_the_clean_one() -> None:
+    disk, log = SimulatedDisk(), Log()
+    wal, _ = open_wal(disk, log)
+    wal.stop_recycling()
+    for _ in range(3):
+        append(wal, log, bytes(24_000))
+    assert wal.begin_clean_segment()
+    assert wal.stats.rolls == 1

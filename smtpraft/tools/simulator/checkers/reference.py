@@ -33,13 +33,15 @@ _LOCAL_COLUMNS: Final = frozenset({"copied_index", "syncs", "copied_sum", "sum"}
 class Reference:
     """The reference spool, which belongs to no node, and its checksum at each compared index."""
 
-    def __init__(self, directory: str, invariants: Invariants) -> None:
+    def __init__(self, directory: str, invariants: Invariants, *, erases: bool) -> None:
+        """With `erases`, each node deletes the envelopes of finished mail at a time of its own."""
+        self._local_tables = _LOCAL_TABLES | {"history"} if erases else _LOCAL_TABLES
         self._path = os.path.join(directory, "reference.db")
         self._machine = SpoolMachine(self._path, NodeId("reference"), monotonic=lambda: 0.0, background=False)
         self._machine.open()
         self._sessions = Sessions()
         self._invariants = invariants
-        self._contents: dict[int, int] = {0: contents(self._machine)}
+        self._contents: dict[int, int] = {0: contents(self._machine, self._local_tables)}
         self.index = 0
 
     def compare(self, node: str, machine: SpoolMachine, index: int) -> bool:
@@ -51,7 +53,7 @@ class Reference:
         expected = self._at(index)
         if expected is None:
             return False
-        if contents(machine) != expected:
+        if contents(machine, self._local_tables) != expected:
             raise Violation("D7", f"{node}: its spool is at index {index}, but differs from the reference there")
         return True
 
@@ -73,7 +75,7 @@ class Reference:
             self._sessions.changes.clear()
             self._machine.apply(items, self._sessions.encode())
             self.index = index
-            self._contents[index] = contents(self._machine)
+            self._contents[index] = contents(self._machine, self._local_tables)
         return self._contents.get(index)
 
     def close(self) -> None:
@@ -81,12 +83,12 @@ class Reference:
         close_without_checkpoint(self._machine)
 
 
-def contents(machine: SpoolMachine) -> int:
+def contents(machine: SpoolMachine, local_tables: frozenset[str] = _LOCAL_TABLES) -> int:
     """Return a checksum of the replicated tables and columns of a spool."""
     cursor = machine._store.cursor()
     checksum = 0
     schema = cursor.execute("SELECT name, sql FROM sqlite_schema WHERE type = 'table' ORDER BY name").fetchall()
-    for table, query in _queries(tuple(schema)):
+    for table, query in _queries(tuple(row for row in schema if row[0] not in local_tables)):
         rows = cursor.execute(query).fetchall()
         checksum = zlib.crc32(repr((table, rows)).encode(), checksum)
     return checksum
@@ -94,12 +96,10 @@ def contents(machine: SpoolMachine) -> int:
 
 @functools.lru_cache(maxsize=4)
 def _queries(schema: tuple[tuple[str, str], ...]) -> list[tuple[str, str]]:
-    """Return each replicated table with the query that selects its replicated columns."""
+    """Return each table with the query that selects its replicated columns."""
     connection = apsw.Connection(":memory:")
     found = []
     for table, text in schema:
-        if table in _LOCAL_TABLES:
-            continue
         connection.execute(text)
         columns = [str(row[1]) for row in connection.execute(f"PRAGMA table_info({table})").fetchall()]
         chosen = ", ".join(column for column in columns if column not in _LOCAL_COLUMNS)
