@@ -243,6 +243,7 @@ class Admin:
                 request.transport.request_authorized()
             return await handler(request)
         except ApiError as error:
+            _drop_tracebacks(error)
             return error.response()
         except web.HTTPError as error:
             allow = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else None  # RFC 9110 §15.5.6
@@ -299,6 +300,16 @@ class Admin:
             return self._access.check(request, endpoint.role, (endpoint.method, endpoint.path))
         # 404 or 405, which only an authenticated client learns
         return self._access.check(request, AccessRole.READ if request.method in ("GET", "HEAD") else AccessRole.OPERATE)
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Free the frames of a refused request now, with all that it has parsed.
+
+    On newer Pythons, an error that a `contextmanager` has turned into another forms a cycle with its traceback.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
 
 
 def _signed(body: Struct | None, token_name: str) -> Struct | None:
