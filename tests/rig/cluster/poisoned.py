@@ -1,4 +1,4 @@
-"""Run a node with a planted bug: `poisoned.py exits|spins FUNCTION SWITCH CPU_S python -m smtpraft serve …`.
+"""Run a node with a planted bug: `poisoned.py exits|spins FUNCTION SWITCH CPU_S python -P -m smtpraft serve …`.
 
 While the file SWITCH exists, FUNCTION (`module:name`) ends the process, or never returns, on a message with `MARK`.
 CPU_S is the processor time that a step gets in the sandbox; a worker may spin for eight times as long.
@@ -53,7 +53,7 @@ if __name__ == "__main__":
     worker.SPIN_S = 8 * child.CPU_S
     pass_on([sys.executable, "-P", __file__, *sys.argv[1:5]])
     match sys.argv[6:]:
-        case ["-m", "smtpraft", *arguments]:
+        case ["-P", "-m", "smtpraft", *arguments]:
             sys.exit(main(arguments))
         case ["-P", "-m", worker.__name__, *arguments]:
             sys.exit(worker.main(arguments))
