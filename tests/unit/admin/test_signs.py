@@ -14,7 +14,7 @@ from smtpraft.admin.troubles.losses import FailedMail, Losses
 from smtpraft.admin.troubles.rules import KINDS, ClusterFacts, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.admin.views import DifferenceView
-from smtpraft.cluster.base.repairs import StateReport
+from smtpraft.cluster.base.repairs import ErasureReport, StateReport
 from smtpraft.cluster.network.handshake_results import Sighting
 from tests.manual import ROOT, read
 
@@ -56,6 +56,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
             no_way_out=[NoWayOut("smtp.example.net", "why", "mx2")],
             wall_ahead_s=3600,
             history_problem="why",
+            erasure=ErasureReport("why", ["file"]),
             failed_tasks=["charts"],
             document_problem="why",
             ignored_settings=["smtp.local_domains"],
