@@ -481,7 +481,7 @@ class SpoolMachine:
         store = self._store
         try:
             store.delete_history(before_ms)
-            erase_unused(store)
+            return erase_unused(store)
         except (apsw.BusyError, apsw.FullError):
             return False
         except apsw.IOError as error:
@@ -490,7 +490,7 @@ class SpoolMachine:
             return False
         except DAMAGE as error:  # as in `_shrink`
             self.reader.damaged(error)
-        return True
+            return False
 
     def empty_journal(self) -> bool:
         """Empty SQLite's WAL, which holds earlier versions of pages. Return False if a reader prevents that."""

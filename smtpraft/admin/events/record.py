@@ -120,7 +120,7 @@ class ChangeRecord(Handlers):
                     yield change
 
     async def begin(self, request: web.Request, endpoint: Endpoint, body: Struct | None) -> Recording | None:
-        """Record what a request asks for, before it acts. Return None if it is none that is recorded.
+        """Record what a request asks for, before it acts. Return None if the request is not recorded.
 
         Raises:
             ApiError: 503, the client has a named token, and the record was not written.

@@ -163,7 +163,7 @@ class Erasure:
         await self._on_disk(partial(wal.forget_damaged, before=self.last.segment))
 
         erase = partial(parts.machine.erase_finished, at_ms - NOTES_KEPT_ROUNDS * self.every_ms)
-        await self._repeat("its database cannot be written", self._on_apply_thread, erase)
+        await self._repeat("its database cannot be rewritten", self._on_apply_thread, erase, self.check_every_s)
         await self._repeat("a program keeps reading its database", self._on_apply_thread, parts.machine.empty_journal)
 
         await self._store(Round(at_ms, segment))
@@ -208,13 +208,18 @@ class Erasure:
         self._waits_for = reason
 
     async def _repeat(
-        self, reason: str, run: Callable[[Callable[[], bool]], asyncio.Future[bool]], step: Callable[[], bool]
+        self,
+        reason: str,
+        run: Callable[[Callable[[], bool]], asyncio.Future[bool]],
+        step: Callable[[], bool],
+        pause_s: float = 0.0,
     ) -> None:
-        """Run `step` once in each sweep that has no obstacle, until it returns True."""
+        """Run `step` until it returns True. Each further try waits for `pause_s`, and for a sweep."""
         while True:
             await self._wait(reason)
             if await run(step):
                 return
+            await asyncio.sleep(pause_s)
             await self._wait_sweep()
 
     async def _wait_sweep(self) -> None:

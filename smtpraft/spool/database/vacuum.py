@@ -47,25 +47,24 @@ def shrink(store: Store, *, is_disk_full: bool) -> int:
     return free_bytes
 
 
-def erase_unused(store: Store) -> None:
-    """Run VACUUM if little is live. Thread and errors are as for `shrink`.
+def erase_unused(store: Store) -> bool:
+    """Run VACUUM if little is live; return False if that fails. Thread and errors are as for `shrink`.
 
     `secure_delete` overwrites what is deleted. It misses what an earlier release has deleted, what was deleted on a
     full disk, and the traces of rows that SQLite had moved.
     """
     live_bytes, _ = _live_and_free_bytes(store)
-    if live_bytes <= LIVE_BYTES_MAX:
-        _vacuum(store, live_bytes)
+    return live_bytes > LIVE_BYTES_MAX or _vacuum(store, live_bytes)
 
 
 def _vacuum(store: Store, live_bytes: int) -> bool:
     """Rewrite the database; return False if that is not possible now."""
-    room = store.room()
-    if live_bytes > room.free_bytes // 2 or room.read_only:  # VACUUM first writes the new pages to the WAL
-        return False
     try:
+        room = store.room()
+        if live_bytes > room.free_bytes // 2 or room.read_only:  # VACUUM first writes the new pages to the WAL
+            return False
         store.cursor().execute("VACUUM")
-    except (apsw.BusyError, apsw.FullError, apsw.IOError) as error:
+    except (apsw.BusyError, apsw.FullError, apsw.IOError, OSError) as error:
         log.warning("database not shrunk path=%s error=%s", store.path, error)
         return False
     return True

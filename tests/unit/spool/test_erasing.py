@@ -76,6 +76,15 @@ def test_a_deletion_that_found_no_room_is_repeated_without_zeros(bench, tmp_path
     assert wal_bytes(tmp_path) < len(TEXT) * LINES // 4
 
 
+def test_erasing_is_not_complete_if_the_database_could_not_be_rewritten(bench, monkeypatch) -> None:
+    def fail(_) -> Room:
+        raise OSError("the disk does not answer")
+
+    for look in (fail, lambda _: Room(0, 1000, read_only=False)):
+        monkeypatch.setattr(store, "look", look)
+        assert not bench.machine.erase_finished(0)
+
+
 def test_the_journal_is_not_empty_while_a_program_reads_an_earlier_state(bench, tmp_path) -> None:
     bench.accept()
     with closing(apsw.Connection(str(tmp_path / "spool.db"))) as reader:
