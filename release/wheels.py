@@ -402,7 +402,8 @@ def run_tests(binaries: Path, here: Path, *chosen: str) -> str:
     """Run tests against an installation; return pytest's last line."""
     for name in ("tests", "benches", "docs", "deploy"):
         shutil.copytree(ROOT / name, here / name, ignore=shutil.ignore_patterns("__pycache__"))
-    shutil.copyfile(ROOT / "pyproject.toml", here / "pyproject.toml")
+    for name in ("pyproject.toml", "README.md"):
+        shutil.copyfile(ROOT / name, here / name)
     command = ("-m", "pytest", "-q", "-p", "no:cacheprovider", "--numprocesses=2", "--dist=loadfile", *chosen)
     return run(binaries / "python", *command, cwd=here).strip().splitlines()[-1]
 
