@@ -139,7 +139,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Size of one file of the Raft log, a multiple of 4096. A node preallocates a few such files."""
     erasing: Annotated[str, one_of("auto", "on", "off")] = "auto"
     """Erase mail from this node's files within ten days after it has left the queue. `"auto"`: only in a cluster of
-    several voters, because a single node that erases needs `smtpraft recover` if its database is damaged."""
+    several voters, because a node that erases cannot rebuild a damaged database from its own log."""
     log_cache_bytes: Annotated[int, between(MIB, 1 << 40)] = 64 * MIB
     """Memory for caching recent log entries, which delivery and replication read."""
     max_append_bytes: Annotated[int, between(64 * 1024, 4 * MIB)] = MIB  # must fit a frame of 8 MiB
