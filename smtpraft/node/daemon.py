@@ -36,7 +36,8 @@ from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import QUEUE_STATES, DifferenceView
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.base.clock import passed_s
-from smtpraft.cluster.node import Node
+from smtpraft.cluster.base.repairs import ErasureReport
+from smtpraft.cluster.node import Node, ServiceHooks
 from smtpraft.config import Config, ConfigError, configured_filters
 from smtpraft.control.admin_token import admin_token_hash
 from smtpraft.control.bundle import Bundle, read_bundle
@@ -494,6 +495,10 @@ class Daemon:
     def failed_tasks(self) -> Sequence[str]:
         """Return the kinds of the tasks that have failed without stopping the node."""
         return self._supervisor.failed_tasks()
+
+    def erasure_report(self) -> ErasureReport:
+        """Return what keeps finished mail on the disk."""
+        return ServiceHooks(self.node).erasure_report()
 
     def history_problem(self) -> str:
         """Return why the history is not being written, or ""."""

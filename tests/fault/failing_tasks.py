@@ -82,4 +82,4 @@ def _fail(name: str) -> None:
 
 if __name__ == "__main__":
     Planter(Path(sys.argv[1])).install()
-    sys.exit(main(sys.argv[5:]))
+    sys.exit(main(sys.argv[sys.argv.index("serve") :]))

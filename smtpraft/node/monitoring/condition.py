@@ -30,7 +30,6 @@ from smtpraft.admin.troubles.condition import (
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.cluster.base.repairs import ErasureReport, StateReport
-from smtpraft.cluster.node import ServiceHooks
 from smtpraft.config import configured_filters
 from smtpraft.delivery.attempt import FailureScope, RecipientResult
 from smtpraft.delivery.destination import DestinationQueue, Outage
@@ -269,7 +268,7 @@ class OwnCondition:
                 yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting, cause, is_critical)
 
     def _erasure(self) -> ErasureReport | None:
-        report = ServiceHooks(self._parts.node).erasure_report()
+        report = self._parts.erasure_report()
         if report == ErasureReport():
             return None
         files = [cut(path, NAME_BYTES_MAX) for path in report.set_aside[:FILES_MAX]]

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView
+from smtpraft.cluster.base.repairs import ErasureReport
 from smtpraft.cluster.node import Node
 from smtpraft.config import Config
 from smtpraft.node.mail import AnyMailService
@@ -38,6 +39,9 @@ class MonitoredNode(Protocol):
 
     def failed_tasks(self) -> Sequence[str]:
         """Return the kinds of the tasks that have failed without stopping the node."""
+
+    def erasure_report(self) -> ErasureReport:
+        """Return what keeps finished mail on the disk."""
 
     def history_problem(self) -> str:
         """Return why the history is not being written, or ""."""

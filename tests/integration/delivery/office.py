@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from smtpraft.admin.troubles import rules
 from smtpraft.cluster.base.queries import NoArguments
-from smtpraft.cluster.base.repairs import StateReport
+from smtpraft.cluster.base.repairs import ErasureReport, StateReport
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.control.document import DocumentState
 from smtpraft.delivery.routes import Routes, parse_destination
@@ -180,4 +180,5 @@ def _monitored(config, delivery):
         admin_address=lambda: ("", 0),
         failed_tasks=tuple,
         history_problem=str,
+        erasure_report=ErasureReport,
     )

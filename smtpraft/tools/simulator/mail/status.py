@@ -17,7 +17,8 @@ from smtpraft.admin.troubles.condition import CONDITION
 from smtpraft.admin.troubles.rules import TroubleView
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView
-from smtpraft.cluster.node import Node
+from smtpraft.cluster.base.repairs import ErasureReport
+from smtpraft.cluster.node import Node, ServiceHooks
 from smtpraft.config import Config
 from smtpraft.node.mail import MailService
 from smtpraft.node.monitoring.condition import OwnCondition
@@ -84,6 +85,10 @@ class NodeTroubles:
     def failed_tasks(self) -> Sequence[str]:
         """Return none: a failed task ends the simulation."""
         return ()
+
+    def erasure_report(self) -> ErasureReport:
+        """Return what keeps finished mail on the disk."""
+        return ServiceHooks(self.node).erasure_report()
 
     def history_problem(self) -> str:
         """Return no problem."""
