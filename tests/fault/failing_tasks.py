@@ -1,4 +1,4 @@
-"""Run a node whose background tasks can be made to fail: `failing_tasks.py FILE python -m smtpraft serve …`.
+"""Run a node whose background tasks can be made to fail: `failing_tasks.py FILE python -P -m smtpraft serve …`.
 
 At each SIGUSR1, one task that FILE does not list yet raises an exception, and gets a line there. If none is left, the
 line is `DONE`. Many tasks run only now and then. A new task stands for those, in each `Tasks` of the process.

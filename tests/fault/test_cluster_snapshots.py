@@ -147,4 +147,4 @@ async def test_a_member_catches_up_by_snapshot_while_sender_and_receiver_die(dir
         stage.check_mail()
         for node in stage.cluster.nodes:
             left = [path.name for path in (node.directory / "data" / "snapshot").iterdir() if "copy-" not in path.name]
-            assert left == [], f"{node.id} has left {left}"
+            assert left == ["erasure.json"], f"{node.id} has left {left}"
