@@ -280,7 +280,8 @@ class Rebuild:
             if host.now() - began > CONNECT_S and host.now() - said_at > SAY_EVERY_S:
                 said_at = host.now()
                 log.warning("waiting for a snapshot that reaches index %d: %s", self._entries.prev_index, self.awaited)
-            await asyncio.sleep(AGAIN_S if host.now() - began < SAY_EVERY_S else 5 * AGAIN_S)
+            is_in_vain = not self._source and host.now() - began >= SAY_EVERY_S
+            await asyncio.sleep(5 * AGAIN_S if is_in_vain else AGAIN_S)
         self.record = record = RebuildRecord(self.reason, self._wall(), "unknown")
         self.reason, self.unproven = "", None
         if self._verified is not None:
