@@ -95,6 +95,8 @@ class SpoolMachine:
         """If True, `open` and the scrub carry on where they would raise or report `TotalMismatch`."""
         self.ignores_note = False
         """If True, `open` takes no notice of a marker that says that the database is damaged."""
+        self.is_erasing = False
+        """If True, the copy of a body is overwritten when it is deleted. That costs as much as making it."""
         self.reader = Reader(path, self._report_damage)
         """Runs queries against the committed state, on its own thread."""
         self.was_empty = False
@@ -243,6 +245,7 @@ class SpoolMachine:
             SpoolNewer: a newer node proposed a command that this release does not know.
         """
         store = self._store
+        store.zeroes_bodies = self.is_erasing
         if self._checkpointer.consider(store.wal_pages):
             store.checkpoint()
         on_journal = self.on_journal

@@ -54,7 +54,7 @@ def told(host):
 def test_by_default_only_a_node_with_peers_gives_up_its_log(start, nodes, erasing, erases):
     world, host = start(nodes, erasing)
     world.wait(ROUNDS_US)
-    assert bool(host.process.wal.first_index > 1) == erases
+    assert (host.process.wal.first_index > 1) == host.process.machine.is_erasing == erases
     assert told(host) == []
 
 

@@ -257,6 +257,9 @@ class VerifiedMachine(StateMachine, Protocol):
 class ErasingMachine(StateMachine, Protocol):
     """A machine whose finished work must leave the disk. Only its node runs the rounds of `upkeep/erasure.py`."""
 
+    is_erasing: bool
+    """The node sets this while its rounds are on. The machine then overwrites what it deletes."""
+
     def erase_finished(self, before_ms: int) -> bool:
         """Remove all traces of the work that ended before this cluster time. Return False to be called again.
 

@@ -93,15 +93,18 @@ class Erasure:
         with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
             self.last = msgspec.json.decode(parts.snapshots.files.read_erasure() or b"{}", type=Round)
         parts.wal.recycle_from(self.last.segment)
+        parts.machine.is_erasing = self._is_on
 
     def sweep(self, now: float) -> None:
         """Begin a round if one is due, or let a waiting one try again. Call this several times a second."""
         self._now = now
         if self._tasks.running:
             self._swept.set()
-        elif self._is_check_due and self._is_on and self._parts.clock.known:
-            self._checked_at = now
-            self._tasks.start(self._check(), "erasure")
+        elif self._is_check_due:
+            is_on = self._parts.machine.is_erasing = self._is_on
+            if is_on and self._parts.clock.known:
+                self._checked_at = now
+                self._tasks.start(self._check(), "erasure")
 
     def close(self) -> None:
         """Abandon the round in progress."""

@@ -128,6 +128,8 @@ class Store:
         """Pages in SQLite's write-ahead log after the last commit."""
         self.format = 0
         """The format of the open database. It rises with the cluster's level; see `upgrade`."""
+        self.zeroes_bodies = False
+        """If True, `delete_bodies` overwrites them if the disk has room: the zeros pass through the WAL."""
         self._connection: apsw.Connection | None = None
         self._cursor: apsw.Cursor
         self._was_rolled_back = False  # the last transaction failed, perhaps for lack of space
@@ -377,10 +379,10 @@ class Store:
         self._each("DELETE FROM recipients WHERE message", numbers)
 
     def delete_bodies(self, parts: Sequence[int]) -> None:
-        """Delete these copies, and overwrite them if the disk has room: the zeros pass through the WAL."""
         if not parts:
             return
-        self._cursor.execute(f"PRAGMA secure_delete = {'ON' if self._has_room_to_zero(parts) else 'FAST'}").fetchall()
+        if not (self.zeroes_bodies and self._has_room_to_zero(parts)):
+            self._cursor.execute("PRAGMA secure_delete = FAST").fetchall()
         try:
             self._each("DELETE FROM bodies WHERE part", parts)
         finally:

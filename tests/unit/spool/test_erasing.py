@@ -19,6 +19,7 @@ LINES = 30_000
 
 
 def copied(bench: AppliedSpool, name: str = "ann") -> MessageId:
+    bench.machine.is_erasing = True
     message = bench.accept(Envelope("clinic@example.org", (f"{name}@example.net",)), TEXT * LINES)
     bench.machine.before_compaction(index_of(message))
     assert bench.machine.empty_journal()
@@ -49,6 +50,13 @@ def test_only_the_envelope_of_recent_mail_stays(bench, tmp_path, monkeypatch, li
     assert [text in stored(tmp_path) for text in (TEXT, b"ann@", b"bob@")] == [False, False, True]
     assert bench.machine.digest_now() == digest
     bench.machine.verify()
+
+
+def test_a_node_that_does_not_erase_writes_no_zeros(bench, tmp_path) -> None:
+    message = copied(bench)
+    bench.machine.is_erasing = False
+    deliver(bench, message)
+    assert wal_bytes(tmp_path) < len(TEXT) * LINES // 4
 
 
 def test_a_deletion_on_a_nearly_full_disk_needs_no_room_and_is_erased_later(bench, tmp_path, monkeypatch) -> None:
