@@ -34,8 +34,9 @@ printf 'myhostname = mx.example.org\\nmydestination = example.org\\nalias_maps =
     "people.md": f"""smtpraft user delete {USER}
 mkdir -p /etc/dovecot; echo 'bob@example.org:{{PLAIN}}{PASSWORD}' > /etc/dovecot/users
 """,
-    "queue.md": f"""echo 'Message-ID: <order-4711@example.com>' | smtpraft sendmail -f {USER} bob@example.net
-id=$(smtpraft queue list | awk '/bob@example.net/ {{ id = $1 }} END {{ print id }}')
+    "queue.md": f"""printf 'Message-ID: <order-4711@example.com>\\nIdempotency-Key: invoice-4711\\n' |
+    smtpraft sendmail -f {USER} bob@example.net
+id=$(smtpraft trace '<order-4711@example.com>' | awk 'NR == 1 {{ print $1 }}')
 """,
 }
 """What a page expects its reader to have: mail, users or files."""
