@@ -184,7 +184,7 @@ async def change_the_password(story: Story) -> None:
         return b"refused the login" in (await story.ask("/v1/queue")).body
 
     await until(is_deferred)
-    (block,) = manual.to_type("relay.md", "Passwords of relays")
+    block = "smtpraft secret set relay\nsmtpraft secret list\n"
     assert (await story.type(block, f"{SECOND}\n")).endswith("NAME   ROUTES\nrelay  *\n")
     await story.relay.wait_received(1, LIMIT_S)  # an hour before its next retry
 
