@@ -6,13 +6,12 @@ from collections.abc import Iterator
 from typing import Final, Literal
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from smtpraft.cluster.base.queries import NoArguments, Query
 from smtpraft.cluster.base.repairs import ErasureReport, StateReport
 from smtpraft.runtime.addresses import host_of, is_loopback
 
-# With these limits, an answer fits in 12 KiB: release 0.2.0 cannot fetch a longer one.
+# With these limits, the fields that release 0.2.0 reads fit in 12 KiB: it cannot fetch a longer answer.
 OUTAGES_MAX: Final = 4
 FILTERS_MAX: Final = 5
 TASKS_MAX: Final = 10
@@ -155,9 +154,15 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
 
 
 def _shorter(condition: NodeCondition) -> Iterator[NodeCondition]:
-    """Yield the condition without the fields that release 0.2.0 ignores, and that the limits do not allow for."""
-    yield replace(
-        condition, refusing=[], hindered=[], aged_messages=0, aged_reply="", login_problem="", stray_domains=[]
+    """Yield only the fields that release 0.2.0 reads."""
+    yield NodeCondition(
+        hostname=condition.hostname,
+        outages=condition.outages,
+        filters=condition.filters,
+        history_problem=condition.history_problem,
+        admin_host=condition.admin_host,
+        admin_port=condition.admin_port,
+        admin_tls=condition.admin_tls,
     )
 
 

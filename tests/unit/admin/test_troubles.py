@@ -13,7 +13,7 @@ from smtpraft.admin.troubles.losses import LOSS_S, current_losses
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S, ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
-from smtpraft.cluster.base.repairs import REQUESTED, StateReport
+from smtpraft.cluster.base.repairs import REQUESTED, ErasureReport, StateReport
 from smtpraft.cluster.network.handshake_results import Sighting
 from smtpraft.node.monitoring.condition import FilterFailures, LoopLoad
 from smtpraft.spool.types import Loss
@@ -312,3 +312,9 @@ def test_the_largest_condition_fits_one_answer() -> None:
         workers=64,
     )
     assert len(msgspec.msgpack.encode(largest)) < 11 * 1024
+
+    files = [name] * condition.FILES_MAX
+    later = {"database": StateReport(damage=reason, outvoted=files), "erasure": ErasureReport(name, files)}
+    (shorter,) = condition.CONDITION.shorter(msgspec.structs.replace(largest, **later))
+    assert len(msgspec.msgpack.encode(shorter)) < 11 * 1024
+    assert (shorter.hostname, shorter.outages, shorter.filters) == (name, largest.outages, largest.filters)
