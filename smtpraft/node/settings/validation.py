@@ -23,6 +23,7 @@ from smtpraft.config import (
     parse_listener,
     parse_nameserver,
 )
+from smtpraft.node.settings.values import must_be_one_of
 from smtpraft.protocols.mail.mailbox import TAG_DELIMITERS_ALLOWED, dns_name
 from smtpraft.protocols.tls.groups import group_problem
 from smtpraft.runtime.addresses import parse_address
@@ -53,7 +54,7 @@ def _range_problems(config: Config) -> Iterator[str]:
             if not low <= value <= high:
                 yield _problem(config, name, f"must be {low} to {high}")
         elif setting.choices and value not in setting.choices:
-            yield _problem(config, name, f"must be {' or '.join(map(json.dumps, setting.choices))}")
+            yield _problem(config, name, must_be_one_of(setting.choices))
 
 
 def _cluster_problems(config: Config) -> Iterator[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import difflib
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Final
 
@@ -107,9 +107,16 @@ def _text(name: str, given: object) -> str:
     if isinstance(given, str):
         choice = given.strip().lower()
         return choice if choice in SETTINGS[name].choices else given
+    if choices := SETTINGS[name].choices:
+        raise ValueError(must_be_one_of(choices))
     if isinstance(given, list):
         raise ValueError(f"must be one text, not a list: {shown(given[0]) if len(given) == 1 else 'write only one'}")
     raise ValueError(f'must be text, in quotes: "{shown(given)}"' if _is_scalar(given) else "must be text")
+
+
+def must_be_one_of(choices: Iterable[object]) -> str:
+    """Return the error message for a value that is none of `choices`."""
+    return f"must be {' or '.join(map(json.dumps, choices))}"
 
 
 def _number(name: str, given: object, *, whole: bool) -> float:

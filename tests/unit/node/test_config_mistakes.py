@@ -88,6 +88,12 @@ retry_s = [60, "soon"]
     assert "`int`" not in problems, "the words of the file, not of Python"
 
 
+@pytest.mark.parametrize("value", ["true", "1", '"yes"'])
+def test_a_wrong_choice_is_answered_with_the_choices(tmp_path: Path, value: str) -> None:
+    _, problems, _ = given(tmp_path, f"[cluster]\nerasing = {value}\n")
+    assert 'must be "auto" or "on" or "off"' in problems
+
+
 @pytest.mark.parametrize(
     ("line", "said"),
     [
