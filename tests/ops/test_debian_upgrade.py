@@ -1,21 +1,23 @@
-"""Machines with the package of the previous release get this one, and then Debian 13 from a mirror on their disk.
+"""Machines with an earlier package get this one. Then they go back, or get Debian 13 from a mirror on their disk.
 
-The previous package has no compiled modules, which would take minutes to build.
+The earlier packages have no compiled modules, which would take minutes to build.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
-from tests.manual import to_type
-from tests.rig.cluster.previous import unpack
+from smtpraft.cluster.base.level import LEVEL
+from tests.manual import prose, to_type
+from tests.rig.cluster.previous import RELEASES, unpack
 from tests.rig.debian_releases import root_of, upgradable_root
 from tests.rig.waiting import until_blocking
 
@@ -27,6 +29,7 @@ from .steady_mail import SteadyMail
 pytestmark = [pytest.mark.ops, pytest.mark.serial, pytest.mark.timeout(1800)]
 
 PREVIOUS: Final = "6f1245e8"  # the last release with DynamicUser=
+LATEST: Final = [*RELEASES][-1]
 OPERATIONS: Final = "operations.md"
 INSTALL: Final = "apt-get install -y ./smtpraft_*.deb\n"
 PRIVATE_DISK: Final = """\
@@ -59,10 +62,13 @@ def reboot(made: Machine) -> None:
     made.switch_on()
 
 
+def status_of(made: Rack, number: int) -> dict[str, Any]:
+    return json.loads(made.type(number, "smtpraft status -w json"))[0]["status"]
+
+
 def is_missed(made: Rack, node: str) -> bool:
     """True if all machines have noticed that `node` is gone. Until then they refuse to replace it."""
-    views = (json.loads(each.type("smtpraft status -w json"))[0]["status"] for each in made.machines.values())
-    return not any(view["peers"][node]["reachable"] for view in views)
+    return not any(status_of(made, number)["peers"][node]["reachable"] for number in made.machines)
 
 
 def upgrade_smtpraft(made: Rack, mail: SteadyMail, package: Path) -> None:
@@ -132,3 +138,38 @@ def test_a_cluster_moves_to_this_release_and_debian_13_under_load(
         mail.wait_more("acknowledged", 10, "10.0.0.2")
         mail.finish()
         print(f"{len(mail.lines('acknowledged'))} messages were acknowledged")
+
+
+def replace_packages(made: Rack, mail: SteadyMail, package: Path, install: str) -> None:
+    """Install `package` and its `sendmail` on one machine after the other. `install` has FILES for their paths."""
+    _hold, check, restart, _finish = to_type(OPERATIONS, "Upgrade")
+    (sendmail,) = package.parent.glob("smtpraft-sendmail_*.deb")
+    files = f"/mnt/{package.name} /mnt/{sendmail.name}"
+    for number in (1, 2, 3):
+        for each in (package, sendmail):
+            shutil.copy(each, made[number].share)
+        made.type(number, f"{install.replace('FILES', files)} --yes\n{check}{restart}")
+        assert status_of(made, number)["version"] in package.name
+        made.type(number, "echo hello | /usr/sbin/sendmail ann@example.org")
+        mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
+        mail.wait_more("delivered", 10, f"10.0.0.{number}")
+
+
+def test_the_packages_go_back_while_the_level_is_held(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, package: Path
+) -> None:
+    source = unpack(LATEST, tmp_path_factory.mktemp("latest"))
+    latest = plain_package("SMTPRAFT_DEB_LATEST", source, source / "dist")
+    hold, _check, _restart, finish = to_type(OPERATIONS, "Upgrade")
+    (go_back,) = re.findall(r"`(apt-get install --allow-downgrades .*?)`", prose(OPERATIONS))
+    with installed(tmp_path / "old", upgradable_root(), latest) as old, rack(tmp_path, old) as made:
+        mail = SteadyMail(tmp_path, made.stack, pause_s=0.5)
+        made.init_and_join(f"{DOMAIN} {set_options({})}")
+        made.type_block(hold)
+        upgrade = (package, "apt-get install FILES")
+        for step in (upgrade, (latest, go_back), upgrade):
+            replace_packages(made, mail, *step)
+            assert status_of(made, 1)["level"] == RELEASES[LATEST]
+        made.type_block(finish)
+        until_blocking(lambda: status_of(made, 1)["level"] == LEVEL, "the level rises")
+        mail.finish()
