@@ -14,7 +14,7 @@ from typing import Final
 
 import pytest
 
-from tests.rig.programs import missing
+from tests.rig.programs import missing, needed
 
 _CLONE_NEWNET: Final = 0x40000000
 
@@ -28,8 +28,9 @@ def own_network(addresses: Sequence[str], more: Sequence[str] = ()) -> Iterator[
     """Enter a new network in which these addresses are this machine's; leave it afterwards.
 
     `more`: lines for ip(8).
-    Where the kernel does not allow it, the test ends as `missing` says.
+    Without ip(8), or where the kernel does not allow it, the test ends as `missing` says.
     """
+    ip = needed("ip", "iproute2")
     libc = ctypes.CDLL(None, use_errno=True)
     outside = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -37,7 +38,7 @@ def own_network(addresses: Sequence[str], more: Sequence[str] = ()) -> Iterator[
             missing(f"a network of its own takes root: {os.strerror(ctypes.get_errno())}")
         try:
             lines = ["link set lo up", *(f"addr add {address} dev lo" for address in addresses), *more]
-            subprocess.run(["ip", "-batch", "-"], input="\n".join(lines), check=True, text=True)
+            subprocess.run([ip, "-batch", "-"], input="\n".join(lines), check=True, text=True)
             yield
         finally:
             if libc.setns(outside, _CLONE_NEWNET) != 0:
