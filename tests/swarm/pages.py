@@ -1,6 +1,7 @@
 """Damage to one page of a node's database that leaves a valid page: a lost write, a flipped bit, a misdirected write.
 
-The page holds an alias that no mail uses, and so it is the scrub or a start that has to find the damage.
+The page holds aliases that no mail uses, and so it is the scrub or a start that has to find the damage. They fill
+several pages, because each command of the operator writes a record of its change to the last page of the same table.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from .cluster import Cluster, Node
 _TABLE: Final = "records"
 _INDEX: Final = "sqlite_autoindex_records_1"
 _OTHER_TABLE: Final = "nodes"
+_ALIAS_COUNT: Final = 300  # half of them are more than a page of the index holds
 _WAL_HEADER_BYTES, _FRAME_HEADER_BYTES = 32, 24
 
 _numbers: Final = itertools.count(1000)
@@ -62,27 +64,35 @@ class Damage:
 
 
 def prepare(kind: str, cluster: Cluster, node: Node) -> Callable[[], Damage]:
-    """Create an alias, and return a function that plans damage to its page: "stale", "flipped" or "misdirected".
+    """Create aliases, and return a function that plans damage to a page of them: "stale", "flipped" or "misdirected".
 
-    Call it just before doing the damage, because the alias may move to another page.
+    Call it just before doing the damage, because the aliases may move to other pages.
     """
     number = next(_numbers)
-    name, old, new = f"spare-{number}", f"box-old-{number}", f"box-new-{number}"
+    names = [f"spare-{number}-{each:03}" for each in range(_ALIAS_COUNT)]
+    name = names[_ALIAS_COUNT // 2]
 
-    def put(target: str) -> _Image:
-        cluster.insist("alias", "put", f"{name}@{HOME}", f"{target}@{HOME}")
-        until_blocking(lambda: _Image(node.database).find(_TABLE, target), f"{node.name} has the alias")
-        return _Image(node.database)
+    def put(aliases: list[str]) -> None:
+        text = "".join(f"{each}@{HOME} box-spare@{HOME}\n" for each in aliases)
+        cluster.insist("alias", "import", "-", "--replace", f"--source=page-{number}", stdin=text)
 
-    before = put(old)
-    put(new)
+    def read_page() -> bytes:
+        image = _Image(node.database)
+        return image.page(image.find(_TABLE, name))
+
+    put(names)
+    until_blocking(lambda: _Image(node.database).find(_TABLE, names[-1]), f"{node.name} has the aliases")
+    stale = read_page()
+    neighbour = next(each for each in names if each != name and each.encode() in stale)
+    put([each for each in names if each != neighbour])  # the write that a stale page lacks
+    until_blocking(lambda: read_page() != stale, f"{node.name} has deleted {neighbour}")
 
     def aim() -> Damage:
         image = _Image(node.database)
-        page = image.find(_INDEX, name) if kind == "flipped" else image.find(_TABLE, new)
+        page = image.find(_INDEX if kind == "flipped" else _TABLE, name)
         assert page, f"{node.name} has lost the alias {name}"
         if kind == "stale":
-            content = before.page(before.find(_TABLE, old))
+            content = stale
         elif kind == "flipped":
             content = image.page(page).replace(name.encode(), (name[:-1] + chr(ord(name[-1]) ^ 1)).encode())
         else:

@@ -179,10 +179,19 @@ class Sicknesses:
             return sickness.began_s
         while self._damage.is_in_file() and time.monotonic() < self._scrub_s:
             time.sleep(0.2)
-        if not self._damage.is_there():  # a node that catches up by a snapshot never sees the damage
-            is_found = b"damage" in node.log.read_bytes()[self._logged_bytes :]
-            return time.monotonic() if is_found else math.inf
-        return max(self._scrub_s, sickness.began_s)
+        if self._damage.is_there():
+            return max(self._scrub_s, sickness.began_s)
+        # A snapshot replaces the damage. A write of the page may replace it too, or keep it for the scrub to find.
+        limit_s = max(0.0, self._scrub_s - time.monotonic()) + _JUDGED_S
+        with contextlib.suppress(AssertionError):
+            until_blocking(partial(self._has_logged_damage, node), limit_s=limit_s)
+            return time.monotonic()
+        return math.inf
+
+    def _has_logged_damage(self, node: Node) -> bool:
+        with node.log.open("rb") as log:
+            log.seek(self._logged_bytes)
+            return b"damage" in log.read()
 
     def _wait_coped(self, node: Node, sickness: Sickness) -> None:
         ledger = self._ledger
