@@ -4,6 +4,10 @@ Small, medium and large texts have a limit each, shared by the rule of `fairness
 their own sender's notes, and no text is large enough to take what the rule leaves for others. Except for small texts,
 the destination counts as a third name, so that a server that hangs does not take the whole share.
 
+A conversion can triple a text, and the original stays beside it. So a large text counts up to three times, until a
+server is found to take its body as it is. A text that is converted may therefore delay other large texts of its sender
+or its destination.
+
 A text is read once a session is open. It is converted once for all domains, and once more in each worker. The fast path
 copies small texts instead, as long as there are few connections. With `send_as`, the text is also read briefly before
 connecting, to find loops, and each attempt rewrites its header.
@@ -13,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from typing import Final
@@ -21,12 +26,15 @@ from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.destination import SMALL_BYTES, Job, JobState
 from smtpraft.delivery.fairness import Flow, Shares, Turns, sender_of
 from smtpraft.errors import SmtpRaftError
+from smtpraft.protocols.mail.body import survey
 from smtpraft.spool.types import MessageInfo
 
 TINY_BYTES: Final = 32 * 1024  # such a text never waits: the number of couriers bounds them
 MEDIUM_BYTES: Final = 10 * 1024 * 1024
 TEXTS_BYTES_MAX: Final = 128 * 1024 * 1024  # for the small texts, and again for the medium ones
 LARGE_TEXTS_MAX: Final = 8
+CONVERTIBLE_BYTES: Final = 16 * 1024 * 1024  # a large text that may be converted counts once for each so many bytes
+CONVERTIBLE_COUNT_MAX: Final = 3  # with more, one text would leave other senders no room anywhere on its route
 GIVE_WAY_S: Final = 0.5
 PATIENCE_S: Final = 5.0  # how long an attempt waits for room while no other sender needs its connection
 KEPT_S: Final = 30.0  # how long room is kept for a job that has waited, while it gets a connection again
@@ -43,7 +51,8 @@ class HeldText:
         self.key = key
         self.size_bytes = size_bytes
         self.pool = pool
-        self.amount = 1 if size_bytes > MEDIUM_BYTES else size_bytes * (size_bytes > TINY_BYTES)
+        self.amount = _amount_of(size_bytes)
+        """How much of the pool's limit it takes."""
         self.users = 0
         self.flow: Flow | None = None
         """Whose share it counts in; None until there is room."""
@@ -154,10 +163,12 @@ class TextMemory:
 
     @contextlib.asynccontextmanager
     async def room_for(self, jobs: Sequence[Job]) -> AsyncIterator[None]:
-        """Hold room for texts that the caller reads. Callers that took it text by text would deadlock."""
+        """Hold room for texts that the caller reads and keeps unconverted. Taking it text by text would deadlock."""
         largest = max(jobs, key=lambda job: job.item.info.size_bytes)
         text = self._ask(largest, object(), sum(job.item.info.size_bytes for job in jobs))
         try:
+            if text.pool is self._large:
+                self._count_once(text)
             await text.has_room.wait()
             yield
         finally:
@@ -175,6 +186,23 @@ class TextMemory:
             return
         pool.shares.add(text.flow, -text.amount)
         self.used_bytes -= text.size_bytes
+        self._admit_waiting(pool)
+
+    async def release_spare_room(self, text: HeldText, *, takes_eight_bit: bool) -> None:
+        """Give back the room for a conversion, if the text's body needs none for the server that it goes to."""
+        if text.pool is not self._large or text.amount == 1:
+            return
+        has_eight_bit, has_long_line = await asyncio.to_thread(survey, text.content)
+        if not has_long_line and (takes_eight_bit or not has_eight_bit):
+            self._count_once(text)
+
+    def _count_once(self, text: HeldText) -> None:
+        if text.flow is not None:
+            text.pool.shares.add(text.flow, 1 - text.amount)
+        text.amount = 1
+        self._admit_waiting(text.pool)
+
+    def _admit_waiting(self, pool: _Pool) -> None:
         while (turn := pool.waiting.pop(lambda flow, _: pool.shares.room(flow))) is not None:
             self._admit(*turn)
 
@@ -202,6 +230,12 @@ class TextMemory:
         text.pool.shares.add(flow, text.amount)
         self.used_bytes += text.size_bytes
         text.has_room.set()
+
+
+def _amount_of(size_bytes: int) -> int:
+    if size_bytes > MEDIUM_BYTES:
+        return min(math.ceil(size_bytes / CONVERTIBLE_BYTES), CONVERTIBLE_COUNT_MAX)
+    return size_bytes if size_bytes > TINY_BYTES else 0
 
 
 def _flow_of(job: Job, size_bytes: int) -> Flow:

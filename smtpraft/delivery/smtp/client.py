@@ -92,6 +92,11 @@ class SmtpConnection(OutgoingSession):
         """True if `pipeline` may send on this connection."""
         return self.extensions.pipelining and not self._parser.stray
 
+    @property
+    def takes_eight_bit(self) -> bool:
+        """True if the server takes a body with octets above 127."""
+        return self.extensions.eight_bit or self.extensions.smtputf8
+
     # --- One transaction
 
     async def send(

@@ -24,12 +24,13 @@ from tests.integration.delivery.failing_sandbox import Scripted
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.integration.delivery.office import NotifyingQueue
 from tests.rig.ports import reserved_port
-from tests.rig.servers.smtp_server import HANG, OK, Sink
+from tests.rig.servers.smtp_server import EXTENSIONS, HANG, OK, Sink
 
 pytestmark = pytest.mark.virtual_time
 
 COURIERS, LOADED, TEXTS_BYTES = 90, 200, 48_000
 SMALL, MEDIUM, LARGE = 1000, 4000, 9000
+EIGHT_BIT, LONG_LINE = "ü\r\n".encode(), b"y" * 2000 + b"\r\n"
 PATIENCE_S = 2.0
 SERVERS = {
     "quick": {},
@@ -67,6 +68,7 @@ async def site(rig, monkeypatch):
     monkeypatch.setattr(memory, "TINY_BYTES", 100)
     monkeypatch.setattr(memory, "SMALL_BYTES", SMALL)
     monkeypatch.setattr(memory, "MEDIUM_BYTES", MEDIUM)
+    monkeypatch.setattr(memory, "CONVERTIBLE_BYTES", MEDIUM)
     monkeypatch.setattr(pipeline, "SMALL_BYTES", SMALL)
     monkeypatch.setattr(pipeline, "COPIES_BYTES_MAX", 10 * SMALL)
     rig.queue = NotifyingQueue()
@@ -158,13 +160,25 @@ async def test_a_silent_server_in_each_batch_does_not_stop_a_list(site):
     assert len(site.arrived()) == 15 * 39
 
 
+@pytest.mark.parametrize("end", [b"", EIGHT_BIT], ids=["ASCII", "8-bit"])
 @pytest.mark.parametrize("logins", ["aaaaa", "abcde"])
-async def test_a_domain_that_hangs_leaves_memory_for_large_mail_to_others(site, logins):
+async def test_a_domain_that_hangs_leaves_memory_for_large_mail_to_others(site, logins, end):
     for login in logins:
-        site.send(login, ["0.stuck"], LARGE)
+        site.send(login, ["0.stuck"], LARGE, end)
     await asyncio.sleep(3)
     site.send("a", ["0.quick"], LARGE)
     await site.sinks["quick"].wait_received(1, PATIENCE_S)
+
+
+@pytest.mark.parametrize(("end", "extensions"), [(EIGHT_BIT, ()), (LONG_LINE, EXTENSIONS)], ids=["8-bit", "long line"])
+async def test_a_large_text_leaves_room_for_its_conversion_and_for_other_senders(site, end, extensions):
+    site.sinks["stuck"].extensions = extensions
+    infos = [site.send(login, ["0.stuck"], LARGE, end) for login in "abcde"]
+    await asyncio.sleep(3)
+    assert site.delivery.message_bytes == infos[0].size_bytes
+    site.send("anna", ["0.quick"], LARGE, end)
+    await site.sinks["quick"].wait_received(1, PATIENCE_S)
+    await assert_all_arrives_once(site)
 
 
 async def test_mail_that_waits_for_memory_gives_up_its_connections_and_does_not_call_again(site):
@@ -283,7 +297,7 @@ async def test_a_text_is_converted_once_for_all_domains(site, rig):
     sandbox = site.delivery.sandbox = Scripted()
     if rig.has_worker:
         rig._service._sandbox = sandbox
-    site.send("shop", [f"{number}.slow" for number in range(10)], end=b"y" * 2000 + b"\r\n")
+    site.send("shop", [f"{number}.slow" for number in range(10)], end=LONG_LINE)
     await site.sinks["slow"].wait_received(10, 60)
     assert sandbox.steps == {"conversion": 1}
 

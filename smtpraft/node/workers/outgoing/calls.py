@@ -125,6 +125,7 @@ class ConnectionFacts(msgspec.Struct, array_like=True, frozen=True):
 
     usable: bool
     allows_fast_path: bool
+    takes_eight_bit: bool
     messages: int
 
 

@@ -61,7 +61,7 @@ class RemoteConnection(SmtpConnection):
         self.stops = 0
         """How often the worker has left the fast path."""
         self.pipeline: RemotePipeline | None = None
-        self._is_usable = self._allows_fast_path = False
+        self._is_usable = self._allows_fast_path = self._takes_eight_bit = False
         link.sessions[self.number] = self
 
     @property
@@ -72,9 +72,14 @@ class RemoteConnection(SmtpConnection):
     def allows_fast_path(self) -> bool:
         return self._allows_fast_path
 
+    @property
+    def takes_eight_bit(self) -> bool:
+        return self._takes_eight_bit
+
     def take_state(self, state: calls.ConnectionFacts) -> None:
         """Adopt the state that the worker has reported."""
         self._is_usable, self._allows_fast_path, self.messages = state.usable, state.allows_fast_path, state.messages
+        self._takes_eight_bit = state.takes_eight_bit
 
     async def send(
         self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b""
