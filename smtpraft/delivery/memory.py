@@ -1,8 +1,8 @@
 """The texts that a node has in memory for delivery. Each is held once, however many attempts use it.
 
 Small, medium and large texts have a limit each, shared by the rule of `fairness`. So attachments do not delay even
-their own sender's notes, and no text is large enough to take what the rule leaves for others. Except for small texts,
-the destination counts as a third name, so that a server that hangs does not take the whole share.
+their own sender's notes, and no text takes all the room of its route. Except for small texts, the destination counts as
+a third name, so that a server that hangs does not take the whole share.
 
 A conversion can triple a text, and the original stays beside it. So a large text counts up to three times, until a
 server is found to take its body as it is. A text that is converted may therefore delay other large texts of its sender

@@ -47,6 +47,11 @@ class Form(NamedTuple):
     """True if the header has such octets, declared as UTF-8 (RFC 6531 §3.2)."""
 
 
+def accepts_eight_bit(eight_bit: bool, smtputf8: bool) -> bool:
+    """True if a server with these extensions takes octets above 127. SMTPUTF8 implies it (RFC 6531 §3.1)."""
+    return eight_bit or smtputf8
+
+
 def suits_all(content: Sequence[bytes]) -> bool:
     """True if a message can be sent unchanged to any server. False means that `MailText` must decide.
 
@@ -163,9 +168,8 @@ class MailText:
     def _limits(self, eight_bit: bool, smtputf8: bool) -> mime.ContentLimits | None:
         """Return the limits to convert the message for, or None if the server takes it unchanged."""
         unconverted = self.unconverted
-        takes_eight_bit = eight_bit or smtputf8  # a server that offers SMTPUTF8 must accept 8 bits too (RFC 6531 §3.1)
         limits = mime.ContentLimits(
-            eight_bit=unconverted.eight_bit and not takes_eight_bit,
+            eight_bit=unconverted.eight_bit and not accepts_eight_bit(eight_bit, smtputf8),
             utf8_header=unconverted.utf8_header and not smtputf8,
         )
         return limits if self._too_long or limits != _NONE else None

@@ -43,7 +43,7 @@ from smtpraft.delivery.attempt import (
     failed,
     gone,
 )
-from smtpraft.delivery.content.text import Form, MailText
+from smtpraft.delivery.content.text import Form, MailText, accepts_eight_bit
 from smtpraft.delivery.smtp.session import Extensions, OutgoingSession, Server, Timeouts
 from smtpraft.delivery.tls.failure import UNSUPPORTED_STATUS
 from smtpraft.protocols.mail.body import stuffed
@@ -95,7 +95,7 @@ class SmtpConnection(OutgoingSession):
     @property
     def takes_eight_bit(self) -> bool:
         """True if the server takes a body with octets above 127."""
-        return self.extensions.eight_bit or self.extensions.smtputf8
+        return accepts_eight_bit(self.extensions.eight_bit, self.extensions.smtputf8)
 
     # --- One transaction
 

@@ -1,6 +1,6 @@
 """The node's stand-ins for sessions in a worker, and the `SmtpCourier` that delivers over them.
 
-The node reads no message text here, and no reply: it gets each recipient's `RecipientResult`. If the worker ends, its
+The node parses no message text here, and no reply: it gets each recipient's `RecipientResult`. If the worker ends, its
 jobs go back to the schedule without a result, and their messages become suspect (`delivery.poison.guard`).
 """
 
