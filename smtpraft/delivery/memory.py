@@ -4,9 +4,9 @@ Small, medium and large texts have a limit each, shared by the rule of `fairness
 their own sender's notes, and no text takes all the room of its route. Except for small texts, the destination counts as
 a third name, so that a server that hangs does not take the whole share.
 
-A conversion can triple a text, and the original stays beside it. So a large text counts up to three times, until a
-server is found to take its body as it is. A text that is converted may therefore delay other large texts of its sender
-or its destination.
+A conversion can triple a text, and the original stays beside it. So a large text counts up to three times at first,
+and once when a server is found to take its body as it is. If another of its servers does not, it counts in full again.
+A text that is converted may therefore delay other large texts of its sender or its destination.
 
 A text is read once a session is open. It is converted once for all domains, and once more in each worker. The fast path
 copies small texts instead, as long as there are few connections. With `send_as`, the text is also read briefly before
@@ -61,6 +61,9 @@ class HeldText:
         """Held by the attempt that reads or examines it for all."""
         self.content: Sequence[bytes] = ()
         self.examined: MailText | None = None
+        self.surveyed: tuple[bool, bool] | None = None
+        """Whether it has octets above 127, and a line that is too long."""
+        self.needs_conversion = False
 
 
 class _Pool:
@@ -168,7 +171,7 @@ class TextMemory:
         text = self._ask(largest, object(), sum(job.item.info.size_bytes for job in jobs))
         try:
             if text.pool is self._large:
-                self._count_once(text)
+                self._set_amount(text, 1)
             await text.has_room.wait()
             yield
         finally:
@@ -188,18 +191,21 @@ class TextMemory:
         self.used_bytes -= text.size_bytes
         self._admit_waiting(pool)
 
-    async def release_spare_room(self, text: HeldText, *, takes_eight_bit: bool) -> None:
-        """Give back the room for a conversion, if the text's body needs none for the server that it goes to."""
-        if text.pool is not self._large or text.amount == 1:
+    async def recount(self, text: HeldText, *, takes_eight_bit: bool) -> None:
+        """Keep room for a conversion only if the text's body needs one, for this server or for an earlier one."""
+        if text.pool is not self._large or text.size_bytes <= CONVERTIBLE_BYTES:
             return
-        has_eight_bit, has_long_line = await asyncio.to_thread(survey, text.content)
-        if not has_long_line and (takes_eight_bit or not has_eight_bit):
-            self._count_once(text)
+        async with text.lock:
+            text.surveyed = text.surveyed or await asyncio.to_thread(survey, text.content)
+        has_eight_bit, has_long_line = text.surveyed
+        if has_long_line or (has_eight_bit and not takes_eight_bit):
+            text.needs_conversion = True
+        self._set_amount(text, _amount_of(text.size_bytes) if text.needs_conversion else 1)
 
-    def _count_once(self, text: HeldText) -> None:
+    def _set_amount(self, text: HeldText, amount: int) -> None:
         if text.flow is not None:
-            text.pool.shares.add(text.flow, 1 - text.amount)
-        text.amount = 1
+            text.pool.shares.add(text.flow, amount - text.amount)
+        text.amount = amount
         self._admit_waiting(text.pool)
 
     def _admit_waiting(self, pool: _Pool) -> None:
