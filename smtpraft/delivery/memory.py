@@ -5,8 +5,9 @@ their own sender's notes, and no text takes all the room of its route. Except fo
 a third name, so that a server that hangs does not take the whole share.
 
 A conversion can triple a text, and the original stays beside it. So a large text counts up to three times at first,
-and once when a server is found to take its body as it is. If another of its servers does not, it counts in full again.
-A text that is converted may therefore delay other large texts of its sender or its destination.
+and once when a server takes its body as it is and no server before has needed a conversion. The count never rises
+again, because other texts may have the room by then. A text that is converted may delay other large texts of its sender
+or its destination.
 
 A text is read once a session is open. It is converted once for all domains, and once more in each worker. The fast path
 copies small texts instead, as long as there are few connections. With `send_as`, the text is also read briefly before
@@ -171,7 +172,7 @@ class TextMemory:
         text = self._ask(largest, object(), sum(job.item.info.size_bytes for job in jobs))
         try:
             if text.pool is self._large:
-                self._set_amount(text, 1)
+                self._count_once(text)
             await text.has_room.wait()
             yield
         finally:
@@ -191,8 +192,8 @@ class TextMemory:
         self.used_bytes -= text.size_bytes
         self._admit_waiting(pool)
 
-    async def recount(self, text: HeldText, *, takes_eight_bit: bool) -> None:
-        """Keep room for a conversion only if the text's body needs one, for this server or for an earlier one."""
+    async def release_spare_room(self, text: HeldText, *, takes_eight_bit: bool) -> None:
+        """Give back the room for a conversion, unless the body needs one for this server or for an earlier one."""
         if text.pool is not self._large or text.size_bytes <= CONVERTIBLE_BYTES:
             return
         async with text.lock:
@@ -200,12 +201,13 @@ class TextMemory:
         has_eight_bit, has_long_line = text.surveyed
         if has_long_line or (has_eight_bit and not takes_eight_bit):
             text.needs_conversion = True
-        self._set_amount(text, _amount_of(text.size_bytes) if text.needs_conversion else 1)
+        if not text.needs_conversion:
+            self._count_once(text)
 
-    def _set_amount(self, text: HeldText, amount: int) -> None:
+    def _count_once(self, text: HeldText) -> None:
         if text.flow is not None:
-            text.pool.shares.add(text.flow, amount - text.amount)
-        text.amount = amount
+            text.pool.shares.add(text.flow, 1 - text.amount)
+        text.amount = 1
         self._admit_waiting(text.pool)
 
     def _admit_waiting(self, pool: _Pool) -> None:

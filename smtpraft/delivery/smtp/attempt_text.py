@@ -54,10 +54,10 @@ class AttemptText:
             self._prepared.taken_unchanged = self._taken_unchanged
         return self._prepared
 
-    async def recount(self, *, takes_eight_bit: bool) -> None:
-        """See `TextMemory.recount`."""
+    async def release_spare_room(self, *, takes_eight_bit: bool) -> None:
+        """See `TextMemory.release_spare_room`."""
         if self._held is not None:
-            await self._source.texts.recount(self._held, takes_eight_bit=takes_eight_bit)
+            await self._source.texts.release_spare_room(self._held, takes_eight_bit=takes_eight_bit)
 
     def release(self) -> None:
         """Give up the text. What the attempt has learnt about its server stays."""

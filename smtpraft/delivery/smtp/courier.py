@@ -328,7 +328,7 @@ class SmtpCourier:
             if begun is None or begun.stage is Stage.NEW:
                 was_usable = connection.usable
                 await text.prepared()
-                await text.recount(takes_eight_bit=connection.takes_eight_bit)
+                await text.release_spare_room(takes_eight_bit=connection.takes_eight_bit)
                 if was_usable and not connection.usable:  # the server has not waited for that
                     connection, is_reused = await self._ready_connection(fallback.asked), False
             server = connection.server

@@ -181,15 +181,25 @@ async def test_a_large_text_leaves_room_for_its_conversion_and_for_other_senders
     await assert_all_arrives_once(site)
 
 
-@pytest.mark.parametrize(("seven_bit_s", "eight_bit_s"), [(0.0, 1.0), (1.0, 0.0)], ids=["7-bit first", "8-bit first"])
-async def test_a_large_text_keeps_room_if_one_of_its_servers_needs_a_conversion(site, seven_bit_s, eight_bit_s):
-    site.sinks["stuck"].extensions, site.sinks["stuck"].delay_s = (), {"connect": seven_bit_s}
-    site.sinks["quick"].delay_s = {"connect": eight_bit_s, "dot": 2.0}
+async def test_a_large_text_that_is_being_converted_keeps_its_room_when_an_8_bit_server_answers(site):
+    site.sinks["stuck"].extensions = ()
+    site.sinks["quick"].delay_s = {"connect": 1.0, "dot": 2.0}
     first = site.send("shop", ["0.stuck", "0.quick"], LARGE, EIGHT_BIT)
     await site.sinks["quick"].wait_received(1, 5)
     site.send("shop", ["1.stuck"], LARGE, EIGHT_BIT)
     await asyncio.sleep(3)
     assert site.delivery.message_bytes == first.size_bytes
+    await assert_all_arrives_once(site)
+
+
+async def test_large_texts_that_meet_a_7_bit_server_late_leave_room_for_other_senders(site):
+    site.sinks["stuck"].extensions, site.sinks["stuck"].delay_s = (), {"connect": 1.0}
+    site.sinks["quick"].delay_s = {"dot": 2.0}
+    for number in range(3):
+        site.send("shop", [f"{number}.stuck", f"{number}.quick"], LARGE, EIGHT_BIT)
+    await asyncio.sleep(3)
+    site.send("anna", ["0.store"], LARGE)
+    await site.sinks["store"].wait_received(1, PATIENCE_S)
     await assert_all_arrives_once(site)
 
 
