@@ -52,7 +52,7 @@ from smtpraft.spool.types import DsnRequest
 
 log = logging.getLogger("smtpraft.delivery.smtp_client")
 
-RECIPIENTS_PER_TRANSACTION: Final = 100  # RFC 5321 §4.5.3.1.8: every server takes that many
+RECIPIENTS_PER_TRANSACTION: Final = 50  # as Postfix. RFC 5321 §4.5.3.1.8 asks for 100, but Amazon SES takes only 50
 FINAL_DOT: Final = b".\r\n"
 PIECE_BYTES: Final = 64 * 1024  # the block timeout applies to each piece, so a slow but steady link is not cut
 TURN_BYTES: Final = 1024 * 1024  # yield to the loop after this many bytes, so that heartbeats are not delayed
@@ -102,7 +102,7 @@ class SmtpConnection(OutgoingSession):
     async def send(
         self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b""
     ) -> list[RecipientResult]:
-        """Run one transaction of up to 100 recipients, and return one answer for each, in order.
+        """Run one transaction of up to `RECIPIENTS_PER_TRANSACTION` recipients, and return their answers, in order.
 
         `stage` is how far the fast path (`pipeline`) got with it. At `Stage.TEXT`, `unsent` is the rest of the text,
         including the final dot, or empty if the server has cut the text short.
@@ -226,11 +226,7 @@ class SmtpConnection(OutgoingSession):
         if data is None:
             plan.settle(gone(f"{self.peer}: {self._why} while waiting for the answer to DATA", DATA))
         elif not data.is_intermediate:
-            answer = answer_of(data, DATA)
-            if answer.verdict is DeliveryStatus.DELIVERED:
-                self.abort()  # the replies may be out of step, and the server would take further commands for text
-                answer = deferred("4.5.0", f"unexpected reply to DATA: {data.code} {answer.text}", DATA)
-            plan.settle(answer)
+            self._settle_without_text(plan, data)
         elif plan.accepted:
             _check(transaction)
             await self._text(plan, transaction, blocks)
@@ -238,6 +234,27 @@ class SmtpConnection(OutgoingSession):
             await self._lone_dot()
         else:
             self.abort()  # the server may have accepted a recipient, who would get an empty message
+
+    def _settle_without_text(self, plan: EnvelopePlan, data: Reply) -> None:
+        """Record the answers of a transaction whose DATA got `data` in place of 354.
+
+        After a stray reply, each command reads the reply to the one before it. Only a 354 in its place proves that
+        there was none. Without that proof, a recipient may have read the refusal of another.
+        """
+        answer = answer_of(data, DATA)
+        is_out_of_step = data.is_positive or any(reply.is_intermediate for reply in self.replies)
+        may_be_for_another = plan.accepted > 0 and len(plan.commands) > 2
+        unexpected = deferred("4.5.0", f"unexpected reply to DATA: {data.code} {answer.text}", DATA)
+        if self.messages > 1 and (is_out_of_step or may_be_for_another):
+            self.abort()  # the server may take further commands for text
+            plan.withdraw_refusals(keeps_first=False)
+            plan.settle(unexpected._replace(scope=FailureScope.SESSION))  # so a new connection asks again at once
+        elif is_out_of_step:
+            self.abort()
+            plan.withdraw_refusals(keeps_first=True)  # or a server that adds a 250 to each refusal would never be done
+            plan.settle(unexpected)
+        else:
+            plan.settle(answer)
 
     async def _envelope_at_once(self, plan: EnvelopePlan, *, has_begun: bool) -> Reply | None:
         """Send everything up to DATA in one write; return the reply to DATA, if there is one."""
@@ -313,6 +330,8 @@ class SmtpConnection(OutgoingSession):
             self.abort()
             del replies[odd[0] :]  # it is neither a refusal nor a receipt
         answers = [answer_of(reply, END_OF_DATA) for reply in replies]
+        if wanted > 1 and self.replies:
+            answers = _unless_shifted(answers, [reply for reply in self.replies if reply.code != 421])
         if len(answers) == wanted:
             self.in_transaction = self.awaits_results = False
         else:
@@ -385,6 +404,19 @@ class SmtpConnection(OutgoingSession):
             answer = answer_of(self.replies[0], DATA)
         self.abort()
         return answer
+
+
+def _unless_shifted(answers: Sequence[RecipientResult], surplus: Sequence[Reply]) -> list[RecipientResult]:
+    """Return the answers of a mail store that has sent `surplus` behind its last reply to a final dot.
+
+    Any reply but the first may be a stray one. An answer stands only if each reply that may be the recipient's agrees.
+    """
+    verdicts = [answer.verdict for answer in answers] + [answer_of(reply, END_OF_DATA).verdict for reply in surplus]
+    unknown = deferred("4.5.0", "protocol error, more replies to the message than recipients", END_OF_DATA)
+    return [
+        answer if place == 0 or len(set(verdicts[place : place + len(surplus) + 1])) == 1 else unknown
+        for place, answer in enumerate(answers)
+    ]
 
 
 def _wants_extension(answer: RecipientResult) -> bool:
@@ -494,6 +526,12 @@ class EnvelopePlan:
     def settle(self, answer: RecipientResult) -> None:
         """Record `answer` for every recipient that has none yet."""
         self._answers = [a or answer for a in self._answers]
+
+    def withdraw_refusals(self, *, keeps_first: bool) -> None:
+        """Forget the refusals that `read` has recorded, so that `settle` answers for those recipients too."""
+        refused = [i for i in self._asked if self._answers[i] is not None]
+        for i in refused[1:] if keeps_first else refused:
+            self._answers[i] = None
 
     def settle_each(self, answers: Sequence[RecipientResult]) -> None:
         """Record one of `answers` for each recipient that has none yet, in order (LMTP)."""

@@ -310,7 +310,7 @@ class SmtpCourier:
     async def _offer(
         self, job: Job, info: MessageInfo, text: AttemptText, fallback: ServerFallback, begun: Attempt | None = None
     ) -> Server | None:
-        """Offer the pending recipients, a hundred at a time. Return the server, or None if it had been asked before."""
+        """Offer the pending recipients, a batch at a time. Return the server, or None if it had been asked before."""
         server = None
         while fallback.pending:
             if fallback.answered:

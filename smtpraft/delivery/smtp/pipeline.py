@@ -282,6 +282,9 @@ class Pipeline:
                 if not 200 <= replies[place].code < 300:
                     self._leave()
                     return False
+            if 1 < count < len(replies):  # one of them is stray
+                self._leave()
+                return False
             self._delivered(attempt, count)
             return self._current is not None
         for place, reply in enumerate(replies):

@@ -23,7 +23,7 @@ from smtpraft.delivery.addresses import canonical_domain, downgraded
 from smtpraft.delivery.attempt import RCPT, DeliveryStatus, DestinationFailed, FailureScope, RecipientResult
 from smtpraft.delivery.rate_limits import Limits
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
-from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection
+from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.login import AUTH
 from smtpraft.delivery.smtp.lookup_queue import Answered, LookupBatch, LookupQueue
 from smtpraft.delivery.smtp.ownroutes import marking
@@ -45,6 +45,7 @@ CONNECTIONS_MAX: Final = 12  # with the 8 of delivery, the 20 that Exchange allo
 GROW_S: Final = 0.1  # while lookups wait, another connection is opened this often
 CROWDED_S: Final = 60.0  # how long a server that has refused a further connection is not asked for one
 LMTP_SILENCE_S: Final = 1.0  # a mail store that has not greeted by then is not waited for, if there is another
+LMTP_BATCH_MAX: Final = 100  # RFC 5321 §4.5.3.1.8: every server takes that many RCPT commands
 SMTP_ANSWER_S: Final = 30.0  # a mail server may delay its greeting, and its refusals, by several seconds
 SMTP_WAITING_MAX: Final = 300  # they are asked one at a time
 SMTP_PROBES_MAX: Final = 8  # per connection: Postfix slows down a session after 10 refusals, and ends it after 20
@@ -71,7 +72,7 @@ class _Rules(NamedTuple):
 
 def _rules(transport: RouteKind) -> _Rules:
     if transport is RouteKind.LMTP:
-        return _Rules(ANSWER_S, LMTP_SILENCE_S, RECIPIENTS_PER_TRANSACTION, sys.maxsize, WAITING_MAX)
+        return _Rules(ANSWER_S, LMTP_SILENCE_S, LMTP_BATCH_MAX, sys.maxsize, WAITING_MAX)
     # One recipient at a time: some servers answer 550 to a second recipient of the null sender.
     return _Rules(SMTP_ANSWER_S, None, 1, SMTP_PROBES_MAX, SMTP_WAITING_MAX)
 

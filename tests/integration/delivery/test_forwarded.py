@@ -24,7 +24,7 @@ async def test_a_server_gets_a_transaction_for_each_sender(rig: DeliveryRig) -> 
         rig.queue.accept(recipients, sender=CARL, forwarded=Forwarded(OURS, tuple(range(1, 151))))
         await rig.queue.wait_empty()
     assert len(sink.sessions) == 1
-    assert sorted(len(received.recipients) for received in sink.received) == [2, 50, 100]
+    assert sorted(len(received.recipients) for received in sink.received) == [2, 50, 50, 50]
     for received in sink.received:
         assert received.sender == (CARL if received.recipients == [ANNA, BERT] else OURS)
     assert sorted(name for received in sink.received for name in received.recipients) == sorted(recipients)

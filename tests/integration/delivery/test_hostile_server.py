@@ -74,7 +74,7 @@ async def test_an_oversized_reply_defers_the_mail(pieces: list[bytes], reason: s
             await asyncio.sleep(0.01)
 
     async with session_with(flood) as connection:
-        answers = await connection.send(transaction([f"u{number}@example.org" for number in range(100)]))
+        answers = await connection.send(transaction([f"u{number}@example.org" for number in range(50)]))
     assert {answer.verdict for answer in answers} == {DeliveryStatus.DEFERRED}
     assert reason in answers[-1].text
 

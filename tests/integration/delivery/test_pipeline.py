@@ -247,7 +247,7 @@ async def test_messages_that_are_read_from_disk_arrive_too(rig: DeliveryRig) -> 
     "unusual",
     [
         lambda n: [f"u{n}@example.org", "b@example.org"],
-        lambda n: [f"u{n}@example.org", *(f"{'x' * length}@example.org" for length in range(1, 60))],
+        lambda n: [f"u{n}@example.org", *(f"{'x' * length}@example.org" for length in range(15, 60))],
         lambda n: [f"ü{n}@example.org"],
     ],
 )

@@ -90,11 +90,13 @@ async def test_recipients_are_grouped_by_route(rig: DeliveryRig) -> None:
         assert states == {RecipientState.DELIVERED}
 
 
-async def test_more_than_a_hundred_recipients_go_in_several_transactions(rig: DeliveryRig) -> None:
-    async with Sink() as sink, rig.deliver(("*", sink.url)):
-        rig.queue.accept([f"u{i}@example.org" for i in range(250)])
-        await rig.queue.wait_empty()
-        assert [len(r.recipients) for r in sink.received] == [100, 100, 50]
+async def test_a_transaction_has_at_most_fifty_recipients(rig: DeliveryRig) -> None:
+    """Amazon SES refuses a message with more. The addresses are so short that 60 would fit the pipeline's envelope."""
+    async with Sink() as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        for count in (1, 50, 60, 120):
+            rig.queue.commit([[f"u{i}@x.example" for i in range(count)]], CONTENT)
+            await rig.queue.wait_empty()
+        assert [len(r.recipients) for r in sink.received] == [1, 50, 50, 10, 50, 50, 20]
 
 
 async def test_recipients_that_were_too_many_follow_at_once(rig: DeliveryRig) -> None:

@@ -59,7 +59,7 @@ async def test_a_session_at_its_message_limit_costs_no_attempt(rig: DeliveryRig,
 
 
 async def test_no_recipient_counts_as_delivered_because_others_were(rig: DeliveryRig) -> None:
-    """The server closes after each message; what follows the first hundred recipients goes over other connections."""
+    """The server closes after each message; what follows the first transaction goes over other connections."""
     recipients = [f"{number}@example.org" for number in range(250)]
     got: list[str] = []
 
