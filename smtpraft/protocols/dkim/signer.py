@@ -31,12 +31,15 @@ if TYPE_CHECKING:
 
 OVERSIGNED: Final = (b"from", b"subject", b"date", b"to", b"cc")
 """Oversigned fields: listed once more than they occur, so that adding one breaks the signature (RFC 6376 §8.15)."""
+FEEDBACK: Final = (b"cfbl-address", b"cfbl-feedback-id", b"feedback-id")
+"""Providers report complaints only if these are signed (RFC 9477). They are not oversigned: a relay may add its own."""
 SIGNED_IF_PRESENT: Final = (
     *(b"reply-to", b"message-id", b"in-reply-to", b"references"),
     *(b"mime-version", b"content-type", b"content-transfer-encoding"),
     *(b"list-unsubscribe", b"list-unsubscribe-post"),  # RFC 8058 §4: one-click needs both to be signed
+    *FEEDBACK,
 )
-"""Fields that are signed if present. Those that mailing lists or relays add are in neither list."""
+"""Fields that are signed if present. Those that mailing lists or relays usually add are in neither list."""
 _LINE_CHARS: Final = 72
 _OUR_BEGINNING: Final = re.compile(rb"DKIM-Signature: v=1; a=(\S+); c=\S+;\r\n\td=(\S+); s=(\S+); t=([0-9]{1,12});")
 
@@ -142,13 +145,9 @@ class Signer:
 
 def drafts(keys: Sequence[KeyName], blocks: Sequence[bytes], time_s: int) -> list[Draft]:
     """Return the draft of each key's signature of a message, which must be in the form in which it is sent."""
-    header = section_of(blocks)
-    digest = hashlib.sha256()
-    for piece in relaxed_text(body_of(blocks, header)):
-        digest.update(piece)
-    fields = [field.removesuffix(b"\r\n") for field in _whole_fields(header)]
+    fields, text_digest = _fields_and_digest(blocks)
     names = _names(fields)
-    return [_draft(key, fields, names, digest.digest(), time_s) for key in keys]
+    return [_draft(key, fields, names, text_digest, time_s) for key in keys]
 
 
 def claimed(keys: Sequence[KeyName], blocks: Sequence[bytes]) -> list[tuple[bytes, Draft]]:
@@ -156,6 +155,8 @@ def claimed(keys: Sequence[KeyName], blocks: Sequence[bytes]) -> list[tuple[byte
 
     A field is genuine, and the message unchanged, if `Signer.completed` makes exactly that field from its draft. Only
     the topmost field of each key counts, and only if it has the same time as the first: the work is one pass.
+
+    Releases up to 0.6.0 leave out `FEEDBACK`, and their mail may still be queued, so both forms count.
     """
     known = set(keys)
     found: dict[KeyName, bytes] = {}
@@ -166,8 +167,22 @@ def claimed(keys: Sequence[KeyName], blocks: Sequence[bytes]) -> list[tuple[byte
             if key in known and (not found or int(match[4]) == time_s):
                 time_s = int(match[4])
                 found.setdefault(key, field)
-    pairs = zip(found.values(), drafts(list(found), blocks, time_s), strict=True) if found else ()
+    if not found:
+        return []
+    fields, text_digest = _fields_and_digest(blocks)
+    names = _names(fields)
+    forms = dict.fromkeys([tuple(names), tuple(name for name in names if name not in FEEDBACK)])
+    pairs = ((field, _draft(key, fields, form, text_digest, time_s)) for key, field in found.items() for form in forms)
     return [(field, draft) for field, draft in pairs if field.startswith(draft.field)]
+
+
+def _fields_and_digest(blocks: Sequence[bytes]) -> tuple[list[bytes], bytes]:
+    """Return a message's header fields without their line ends, and the hash of its body."""
+    header = section_of(blocks)
+    digest = hashlib.sha256()
+    for piece in relaxed_text(body_of(blocks, header)):
+        digest.update(piece)
+    return [field.removesuffix(b"\r\n") for field in _whole_fields(header)], digest.digest()
 
 
 def _whole_fields(header: bytes) -> list[bytes]:

@@ -57,6 +57,14 @@ async def test_our_signatures_are_valid_after_a_conversion(eight_bit: bool) -> N
     assert verdicts(await converted(signed_mail(), eight_bit=eight_bit), ZONE) == [True, True]
 
 
+@pytest.mark.parametrize("is_covered", [True, False], ids=["by this release", "by 0.6.0"])
+async def test_mail_with_a_feedback_field_is_signed_again_whichever_release_signed_it(is_covered: bool) -> None:
+    field = b"Feedback-ID: spring:shop\r\n"
+    mail = b"".join(signer_of(KEYS).signed(TRACE, [field + MAIL], 1_000_000)) if is_covered else field + signed_mail()
+    assert verdicts(mail, ZONE) == [True, True]
+    assert verdicts(await converted(mail), ZONE) == [True, True]
+
+
 @pytest.mark.parametrize(
     ("old", "new"),
     [

@@ -70,6 +70,17 @@ def test_damaged_mail_fails() -> None:
         assert verdicts(b"%b\r\n%b: x@y.example\r\n\r\n%b" % (header, name, text), zone) == [False], name
 
 
+@pytest.mark.parametrize("name", [b"CFBL-Address", b"CFBL-Feedback-ID", b"Feedback-ID"])
+def test_a_field_for_complaint_reports_is_signed_if_present(name: bytes) -> None:
+    """RFC 9477: each one that the message has must be signed, and a relay may add one to signed mail."""
+    key, zone = made("example.org", "s1")
+    message = sent(b"%b: first\r\n%b: second\r\n%b" % (name, name, MAIL), signer_of([key]))
+    assert verdicts(message, zone) == [True]
+    for value in (b": first", b": second"):
+        assert verdicts(message.replace(value, b": other"), zone) == [False]
+    assert verdicts(b"%b: relay\r\n%b" % (name, sent(MAIL, signer_of([key]))), zone) == [True]
+
+
 def test_usual_changes_in_transit_keep_the_signature_valid() -> None:
     key, zone = made("example.org", "s1")
     message = sent(MAIL, signer_of([key]))
