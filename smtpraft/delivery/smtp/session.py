@@ -387,6 +387,7 @@ class Extensions:
     """The offered SASL mechanisms (RFC 4954)."""
     dsn: bool = False
     xloop: bool = False
+    """True for a bare XLOOP. Oracle's server lists that word with a hash, and has no such command."""
 
     @classmethod
     def parse(cls, reply: Reply) -> Extensions:
@@ -407,5 +408,5 @@ class Extensions:
             starttls="STARTTLS" in offered,
             auth=tuple((offered.get("AUTH") or offered.get("AUTH=", "")).upper().split()),
             dsn="DSN" in offered,
-            xloop=XLOOP in offered,
+            xloop=offered.get(XLOOP) == "",
         )

@@ -1,6 +1,6 @@
 """XLOOP, the SMTP extension by which a cluster notices that one of its fixed routes leads back to it.
 
-    S: 250-XLOOP
+    S: 250-XLOOP                                with a parameter, it is another server's extension
     C: XLOOP 5f1c09e27a3b44d0                   the route's mark, once in a session
     S: 250 2.0.0 Ok: a route of this cluster    any other cluster says only "Ok"
     C: RCPT TO:<bob@example.net>

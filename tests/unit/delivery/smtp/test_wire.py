@@ -165,6 +165,11 @@ def test_extensions_are_read_without_regard_to_case() -> None:
     assert Extensions.parse(Reply(250, "mx\nSIZE many")).size_bytes_max == 0
 
 
+@pytest.mark.parametrize(("line", "is_ours"), [("XLOOP", True), ("xloop ", True), ("XLOOP 8A1F03C47D", False)])
+def test_only_a_bare_xloop_is_our_extension(line: str, is_ours: bool) -> None:
+    assert Extensions.parse(Reply(250, f"mx\n{line}\nHELP")).xloop == is_ours
+
+
 def test_codes_are_read_as_their_grammar_says() -> None:
     """RFC 5321 §4.2 and RFC 3463 §2."""
     for line in map(bytes, chain(*(product(b"/125609: -\t\xb2", repeat=count) for count in range(5)))):
