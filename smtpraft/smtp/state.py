@@ -195,6 +195,8 @@ class Transaction(Envelope):
     """The reason for which the message is quarantined, if it is."""
     filtered: Sequence[tuple[str, tuple[str, str]]] | None = None
     """The recipients with their DSN parameters, if the filters have changed them."""
+    replaced: Sequence[str] = ()
+    """The recipients that the filters have removed, if they have added others."""
     dmarc = ""
     """The DMARC policy under which the message has failed, if it has."""
     spf = ""
@@ -246,7 +248,7 @@ class Transaction(Envelope):
         self.originals: dict[str, str] = {}
         """Maps the target of an alias to the address that the client gave in RCPT."""
         self.overlapping: dict[str, Sequence[str]] = {}
-        """The targets of the aliases that lead to a recipient that was there before."""
+        """The targets of the aliases that lead to a recipient that was there before, and those of `replaced`."""
         self.expanded: dict[str, RecipientAnswer] = {}
         """The result of the lookup, for each address that leads to any other."""
         self.sender_outside = ""

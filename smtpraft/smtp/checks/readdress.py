@@ -91,6 +91,7 @@ class Readdress(SmtpCheck):
         envelope.rcpt_tos, envelope.originals, envelope.overlapping = [], {}, {}
         envelope.expanded = {}
         envelope.sender_outside, envelope.recipients_bytes = "", 0
+        added: list[str] = []  # where the addresses lead that the filters have added
         for count, (address, own_dsn) in enumerate(recipients, 1):
             key = recipient_key(address)
             found: RecipientAnswer | None
@@ -104,6 +105,8 @@ class Readdress(SmtpCheck):
             envelope.recipients_bytes += stored_bytes(address, NO_DSN, found)
             known = len(envelope.rcpt_tos)
             self._handler.add_recipient(envelope, address, found)
+            if key not in envelope.recipients_seen:
+                added += envelope.rcpt_tos[known:] if found is None else found.addresses
             for each in envelope.rcpt_tos[known:]:
                 if (parameters := earlier.get(each, dsn)) != NO_DSN:
                     envelope.dsn[each] = parameters
@@ -111,6 +114,7 @@ class Readdress(SmtpCheck):
             if not count % _LOOKUPS_PER_PASS:
                 await asyncio.sleep(0)
         envelope.rcpt_tos = list(dict.fromkeys(envelope.rcpt_tos))
+        envelope.overlapping.update(dict.fromkeys(envelope.replaced, tuple(dict.fromkeys(added))))
         envelope.smtp_utf8 |= not "".join((envelope.mail_from or "", *envelope.rcpt_tos)).isascii()
         return "the recipients do not fit into one message" if envelope.recipients_bytes > ENVELOPE_BYTES_MAX else ""
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from smtpraft.policy.filters.frames import MailChange
 from smtpraft.smtp.checks.readdress import log_lost_copy, recipient_key
 from smtpraft.smtp.command import NO_DSN, AddressError, CommandRefused, parse_path, parse_rcpt
-from smtpraft.smtp.state import Transaction
+from smtpraft.smtp.state import OVERLAPPING_MAX, Transaction
 
 
 def change_content(envelope: Transaction, head: list[bytes], change: MailChange) -> None:
@@ -47,9 +47,7 @@ def change_envelope(
             (each, NO_DSN) if each in known else (_recipient(each, domain), added[each] if takes_dsn else NO_DSN)
             for each in recipients
         ]
-    if len(recipients) < len(given):  # otherwise the filters have replaced what is missing
-        removed = map(recipient_key, sorted(known.difference(recipients)))
-        envelope.discarded = {**envelope.discarded, **dict.fromkeys(removed, "")}
+        _note_removed(envelope, given, [address for address, _ in envelope.filtered])
     if change.sender != envelope.mail_from:
         envelope.mail_from = change.sender and _address(change.sender, domain)
     envelope.copies = copies = list(envelope.copies)
@@ -58,6 +56,21 @@ def change_envelope(
             copies.append(_recipient(each, domain))
         except AddressError as error:
             log_lost_copy(envelope, each, str(error))
+
+
+def _note_removed(envelope: Transaction, given: Sequence[str], recipients: Sequence[str]) -> None:
+    """Note for the history those of `given` that are not among `recipients`.
+
+    Filters do not say which address replaces which. So the message names each removed one as an alias of all added
+    ones. The removed ones count as discarded if fewer were added, or if they are too many to be named.
+    """
+    keys = set(map(recipient_key, recipients))
+    removed = [address for address in given if recipient_key(address) not in keys]
+    added = keys.difference(map(recipient_key, given))
+    if added and len(removed) <= OVERLAPPING_MAX:
+        envelope.replaced = removed
+    if len(added) < len(removed) or len(removed) > OVERLAPPING_MAX:
+        envelope.discarded = {**envelope.discarded, **dict.fromkeys(map(recipient_key, sorted(removed)), "")}
 
 
 def _dsn_of(options: Sequence[str]) -> tuple[str, str]:

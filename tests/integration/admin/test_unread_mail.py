@@ -383,6 +383,27 @@ async def test_trace_names_a_recipient_that_a_filter_has_removed(tmp_path: Path)
         assert ends == [[End.FILTER], [End.FILTER], []]
 
 
+@pytest.mark.parametrize(("count", "is_named", "is_discarded"), [(1, True, False), (2, True, True), (51, False, True)])
+async def test_trace_follows_a_recipient_that_a_filter_has_replaced(
+    tmp_path: Path, count: int, is_named: bool, is_discarded: bool
+) -> None:
+    """The filter puts one address in place of all recipients but the first."""
+    (handler := tmp_path / "junk.py").write_text(
+        "class Handler:\n"
+        "    async def handle_DATA(self, server, session, envelope):\n"
+        "        envelope.rcpt_tos[1:] = ['junk@far.example']\n"
+        "        return '250 OK'\n"
+    )
+    async with running(tmp_path, handlers=[FilterSettings(f"{handler}:Handler")]) as site:
+        await site.send(ANN, ["cay@far.example", *(f"ben{number}@far.example" for number in range(count))])
+        assert await site.ends("ben0@far.example") == [End.FILTER] * is_discarded
+        found = (await ask(site.session, "/v1/search?recipient=ben0@far.example"))[1]["results"]
+    steps = [step for each in found for step in each["steps"]]
+    assert any("addressed to <ben0@far.example>" in step["text"] for step in steps) == is_named
+    assert any("junk@far.example" in step["text"] for step in steps) == is_named
+    assert not any("cay@far.example" in step["text"] for step in steps)
+
+
 async def test_only_a_strangers_mail_ends_because_it_could_loop(tmp_path: Path) -> None:
     async with running(tmp_path, send_as=INFO) as site:
         await site.post("aliases/put", name=INFO, targets=["ben@far.example"])
