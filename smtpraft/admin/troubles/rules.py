@@ -24,6 +24,7 @@ from smtpraft.admin.troubles.summary import MailSummaryView, span, summarize
 from smtpraft.admin.views import DifferenceView, choices, doc
 from smtpraft.cluster.base.repairs import REQUESTED
 from smtpraft.cluster.network.stall_frames import Cause, is_stall
+from smtpraft.protocols.mail.oauth_advice import USE_OAUTH, asks_for_oauth
 from smtpraft.runtime.service_manager import manager
 
 KINDS: Final = (
@@ -327,7 +328,9 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
     for (kind, name, cause), seen in servers.items():
         what = "mail store" if kind == "store" else "relay"
         state, remedy = _OUTAGES.get(cause) or unreached.advice([outage.reason for outage in seen.values()])
-        if cause == "login" and facts.service.revision:
+        if cause == "login" and any(asks_for_oauth(outage.reason) for outage in seen.values()):
+            remedy = f"No other password will help, so {USE_OAUTH}."
+        elif cause == "login" and facts.service.revision:
             remedy = _LOGIN_WITH_DOCUMENT
         waiting = sum(outage.waiting for outage in seen.values())
         yield TroubleView(

@@ -18,6 +18,7 @@ HOSTS: Final = {  # these take only the account's own senders
     "Zoho Mail": r"smtp(?:pro)?\.zoho\.(?:com|eu|in)",
     "GMX": r"mail\.gmx\.(?:com|net)",
 }
+WITHOUT_PASSWORDS: Final = ("Microsoft 365", "Outlook.com")  # of `HOSTS`; a tenant of the first can still allow them
 ACCOUNT: Final = re.compile(  # 5.4.5 is Gmail's, the others Microsoft's. "Quota" alone is a recipient's full mailbox.
     r"(?i)^5\.(?:4\.5|1\.90|7\.23[23]|2\.25[1345])\b|SubmissionQuotaExceeded|Submission\.Exception:QuotaExceeded"
     r"|RefuseQuota|bad outbound sender|sender throttled|sending (?:paused|suspended)|unusual sending activity"

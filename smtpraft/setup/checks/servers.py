@@ -40,6 +40,7 @@ from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.requirements import TlsRequirements, Use
 from smtpraft.protocols.dns.resolver import Kind, Resolver
 from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.protocols.mail.oauth_advice import USE_OAUTH, asks_for_oauth
 from smtpraft.protocols.mail.routemark import LEADS_BACK
 from smtpraft.setup.checks.envelopes import KnownAddresses, TrialEnvelope, envelopes, judged, own_sender
 from smtpraft.setup.checks.ports import TIMEOUTS
@@ -139,6 +140,8 @@ def _remedy(server: Destination, answer: RecipientResult) -> str:
     if command == AUTH and server.login is not None:
         if server.login.oauth is not None:
             return "correct the route's user, its oauth_ settings or the client's secret, or the client's permissions"
+        if asks_for_oauth(text):
+            return f"no other password will help, so {USE_OAUTH}"
         if answer.code >= 500 and server.login.secret:
             return (
                 f"it runs, so correct the password (`smtpraft secret set {server.login.secret}`), or the route's user"

@@ -69,8 +69,12 @@ _POLICY_ADVICE: Final = {
     "spf": 'set smtp.sender_checks = true; to refuse what fails, add a rule with spf = "fail"',
     "grey": "set smtp.greylist_s = 60",
     ":10023": "if this is postgrey, set smtp.greylist_s = 60",
-    "quota": "the nodes ask the mail store about full mailboxes by LMTP",
 }
+_QUOTA_SERVICE: Final = re.compile(r"(?i)quota|:12340\b")  # the port in Dovecot's example
+_QUOTA_ADVICE: Final = (
+    "if this is Dovecot's quota-status, set lmtp_rcpt_check_quota = yes in Dovecot: the nodes ask by LMTP, and without "
+    "that setting they accept mail for a full mailbox, and then return it"
+)
 _PERMIT_ADVICE: Final = (
     ("permit_mx_backup", "list those domains in smtp.local_domains, each with a route"),
     ("permit_tls_", "give those clients logins"),
@@ -350,7 +354,9 @@ class Restrictions:
         """Report a restriction, or raise Inexpressible if it has a say in who may relay."""
         name, report = step.name, self._report
         known = (text for word, text in _POLICY_ADVICE.items() if word in step.argument.lower())
-        if name == "check_policy_service" and (advice := next(known, "")):
+        if name == "check_policy_service" and _QUOTA_SERVICE.search(step.argument):
+            report.urgent(step.where, f"{step} is not applied; {_QUOTA_ADVICE}")
+        elif name == "check_policy_service" and (advice := next(known, "")):
             report.different(step.where, f"{step} is not applied; {advice}")
         elif advice := next((text for start, text in _PERMIT_ADVICE if name.startswith(start)), ""):
             self._lacks_exceptions = True

@@ -15,6 +15,8 @@ import msgspec
 
 from smtpraft.config import ConfigError, RouteSettings
 from smtpraft.delivery.routes import LMTP_PORT, Routes
+from smtpraft.delivery.smtp.providers import WITHOUT_PASSWORDS, provider_of
+from smtpraft.protocols.mail.oauth_advice import USE_OAUTH
 from smtpraft.runtime.addresses import Address, is_loopback
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.setup.postfix.listeners import LOOPBACK_ADVICE, SOCKET_ADVICE
@@ -260,6 +262,8 @@ class Transports:
             self._report.urgent(service.parameters.where(name), text)
         elif password.startswith("/") and ("xoauth2" in allowed or "token" in password):
             return self._with_tokens(route, password, row.where)
+        if (provider := provider_of(host)) in WITHOUT_PASSWORDS:
+            self._report.urgent(row.where, f"{provider} refuses passwords by default; {USE_OAUTH}")
         return msgspec.structs.replace(route, password_file=self._secret_file(password))
 
     def _with_tokens(self, route: RouteSettings, token_file: str, where: str) -> RouteSettings | None:

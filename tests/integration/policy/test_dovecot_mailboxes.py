@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,9 +13,11 @@ import pytest
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.policy.recipients.lookup import AddressBook
 from smtpraft.policy.recipients.result import RecipientAnswer
+from smtpraft.protocols.mail.mailboxstate import MailboxState
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.types import RecipientState
 from tests.integration.delivery.mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known
+from tests.manual import ROOT
 from tests.rig.parts.delivery import DeliveryRig
 from tests.rig.parts.records import records
 from tests.rig.servers import dovecot
@@ -23,6 +26,16 @@ from tests.rig.servers.dovecot import Dovecot
 __all__ = ["records"]
 
 pytestmark = [pytest.mark.nodes, pytest.mark.skipif(bool(dovecot.why_not()), reason=dovecot.why_not() or "it runs")]
+
+QUOTA = """\
+mail_plugins = quota
+plugin {
+  quota = count:User quota
+  quota_vsizes = yes
+  quota_rule = *:storage=10K
+  quota_grace = 10K
+}
+"""
 
 
 @pytest.fixture
@@ -44,6 +57,26 @@ async def test_dovecot_reports_which_mailboxes_exist(store: Dovecot) -> None:
         assert await known(found, ANNA, NOBODY) == [MISSING, EXISTS]
         store.stop()
         assert await known(found, ANNA, NOBODY) == [UNKNOWN, UNKNOWN]
+
+
+@pytest.mark.parametrize(
+    "file", ["deploy/dovecot/dovecot-2.3.conf", "deploy/dovecot/dovecot-2.4.conf", "docs/domain.md"]
+)
+@pytest.mark.parametrize(("quota", "state"), [(QUOTA, MailboxState.FULL), ("", EXISTS)], ids=["quota", "no plugin"])
+async def test_with_our_settings_dovecot_reports_a_full_mailbox(
+    store: Dovecot, tmp_path: Path, file: str, quota: str, state: MailboxState
+) -> None:
+    """The test's Dovecot gets the settings for LMTP that `file` has."""
+    store.stop()
+    store.add_settings(quota + "".join(re.findall(r"(?m)^lmtp_\w+ = .*\n", (ROOT / file).read_text())))
+    store.start()
+    host, port = store.lmtp
+    rig = DeliveryRig(tmp_path)
+    async with asking(f"lmtp://{host}:{port}") as found, rig.deliver(("*", f"lmtp://{host}:{port}")):
+        assert await known(found, ANNA) == [EXISTS]
+        rig.queue.accept([ANNA], b"Subject: long\r\n\r\n" + b"one of many lines\r\n" * 800)
+        await rig.queue.wait_empty()
+        assert await known(found, ANNA, NOBODY) == [state, MISSING]
 
 
 async def test_only_users_of_dovecot_get_mail(store: Dovecot, tmp_path: Path) -> None:

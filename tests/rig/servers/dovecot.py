@@ -99,6 +99,11 @@ class Dovecot:
             )
         )
 
+    def add_settings(self, lines: str) -> None:
+        """Append to the configuration, for the next start."""
+        with (self._directory / "dovecot.conf").open("a") as file:
+            file.write(lines)
+
     def set_people(self, people: Mapping[str, str]) -> None:
         """Replace the users. Dovecot checks the file once a second."""
         lines = [f"{name}:{{PLAIN}}{password}::::::\n" for name, password in people.items()]

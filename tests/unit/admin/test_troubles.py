@@ -187,6 +187,14 @@ def test_a_relay_that_refuses_the_login_is_not_called_down() -> None:
     assert "`password_file`" in trouble.remedy
 
 
+@pytest.mark.parametrize("revision", [0, 7])
+def test_a_relay_that_takes_no_passwords_asks_for_oauth(revision: int) -> None:
+    reason = "relay:587 refused the login of 'ann': 550 5.7.30 Basic authentication is not supported"
+    condition = NodeCondition(outages=[ServerOutage("relay", "smtp://relay:587", reason, 1, "login")])
+    (trouble,) = judged(conditions={"a": condition}, service=ServiceFacts(revision=revision)).troubles
+    assert trouble.remedy.startswith("No other password will help, so let the route log in with OAuth")
+
+
 def test_only_an_operator_learns_why_a_node_cannot_use_the_document() -> None:
     broken = NodeCondition(document_problem="cannot use revision 7: key123.dq.example is wrong", not_ready=["document"])
     facts = {"conditions": {"b": broken}, "service": ServiceFacts(revision=7)}

@@ -166,6 +166,23 @@ def test_a_smart_host_keeps_its_login_and_no_less_tls(convert: Convert, main: st
     assert result.plan.key_files[Path(route.password_file).name] == b"se:cret\n"
 
 
+@pytest.mark.parametrize(
+    ("host", "is_warned"), [("smtp.office365.com", True), ("smtp-mail.outlook.com", True), ("a.example", False)]
+)
+def test_a_password_for_microsoft_is_carried_over_with_the_advice_to_use_oauth(
+    convert: Convert, host: str, is_warned: bool
+) -> None:
+    result = convert(f"relayhost = [{host}]:587\nsmtp_sasl_auth_enable = yes\nsmtp_sasl_password_maps = static:me:pw")
+    (route,) = result.config.delivery.routes
+    assert (route.user, "log in with OAuth" in result.first) == ("me", is_warned)
+
+
+@pytest.mark.parametrize("service", ["unix:private/quota-status", "inet:10.0.0.9:12340"])
+def test_the_report_names_the_setting_that_replaces_dovecots_quota_service(convert: Convert, service: str) -> None:
+    result = convert(f"smtpd_recipient_restrictions = check_policy_service {service}")
+    assert "lmtp_rcpt_check_quota = yes" in result.first
+
+
 def test_mail_that_needed_tls_does_not_go_by_mx_without_it(convert: Convert) -> None:
     result = convert("smtp_tls_policy_maps = inline:{bank.example=secure, a.example=encrypt, b.example=dane-only}")
     routes = [(route.to, route.tls) for route in result.config.delivery.routes]
