@@ -27,7 +27,8 @@ from smtpraft.admin.events.charts import ChartQuery, Charts, ChartView
 from smtpraft.admin.events.rates import SLOT_S, SLOTS, ClusterHistory, History, PackedSlot, Slot, quantile_ms
 from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
-from smtpraft.admin.troubles.condition import CONDITION, abridged
+from smtpraft.admin.troubles.condition import CONDITION, DestinationMail, NodeCondition, abridged
+from smtpraft.admin.troubles.destinations import with_most_mail
 from smtpraft.admin.troubles.losses import Losses
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import ServiceFacts
@@ -403,6 +404,7 @@ class Overview(Handlers):
             differences=self._own.differences(),
             suspended=self._own.suspended(),
             mail=_mail_summary(hour, counts, age_s),
+            destinations=with_most_mail(_mail_by_destination(facts, conditions)),
             poison=counts.get("poison", 0),
             losses=self._own.losses(),
             service=self._own.service(),
@@ -535,7 +537,22 @@ def _mail_summary(hour: ChartView, counts: Mapping[str, int], oldest_age_s: floa
         waiting=waiting,
         oldest_age_s=oldest_age_s if waiting else None,
         held=counts.get("held", 0),
+        notifications=sum(hour.notifications),
     )
+
+
+def _mail_by_destination(
+    reports: Mapping[NodeId, NodeReport], conditions: Mapping[str, NodeCondition]
+) -> Iterator[DestinationMail]:
+    """Yield each member's destinations. Of a member up to release 0.6.0, only the waiting mail is known."""
+    for node, report in reports.items():
+        told = conditions[node].destinations if node in conditions else None
+        if told is not None:
+            yield from told
+            continue
+        for name, waiting, _, why_down in report.destinations:
+            if waiting:
+                yield DestinationMail(name, waiting, reply=why_down, reply_count=waiting if why_down else 0)
 
 
 def _shortened(text: str) -> str:

@@ -32,7 +32,9 @@ from smtpraft.admin.requests import (
 from smtpraft.admin.routes import ALL_NODES_S, ANSWER_S, JSON, AccessRole, Handlers, WaitSettings, get, post
 from smtpraft.admin.tracing.search import FilterView
 from smtpraft.admin.tracing.summary import summary_view
+from smtpraft.admin.troubles.condition import FORGET_HARM
 from smtpraft.admin.views import Cursor, MessageView, doc
+from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members
 from smtpraft.spool import commands
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
 from smtpraft.spool.database.listing import Listing
@@ -171,11 +173,13 @@ class QueueHandlers(Handlers):
         search: MailSearch | None = None,
         serves: Callable[[str], bool] = lambda domain: False,
         wait_settings: WaitSettings | None = None,
+        members: Members | None = None,
     ) -> None:
         """`search` finds the messages with a Message-ID, and has their summaries: the queue stores neither.
 
-        `serves` is True for a local domain: only those have aliases.
+        `serves` is True for a local domain: only those have aliases. `members` are told of a flush of all mail.
         """
+        self._members = members
         self._serves = serves
         self._wait_settings = wait_settings
         self._client = client
@@ -316,9 +320,14 @@ class QueueHandlers(Handlers):
     async def flush_messages(self, request: web.Request, body: _Selection) -> QueueChangeView:
         """Retry deferred messages now.
 
-        `helpdesk` may name up to 100 `ids`.
+        With `all`, the mail that was returned so far no longer counts for the trouble `ageing`. `helpdesk` may name up
+        to 100 `ids`.
         """
-        return await self._change("flush", commands.FLUSH, body, is_helpdesk=caller_of(request).role == HELPDESK)
+        view = await self._change("flush", commands.FLUSH, body, is_helpdesk=caller_of(request).role == HELPDESK)
+        is_first_piece = not body.after
+        if body.all and is_first_piece and not body.dry_run and self._members is not None:
+            await self._members.ask_all(FORGET_HARM, NO_ARGUMENTS)
+        return view
 
     async def _for_queue(self, typed: MailQuery) -> MailQuery:
         """Return a filter that a person has typed, as the queue must apply it."""

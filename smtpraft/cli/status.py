@@ -13,7 +13,7 @@ from typing import Any, Final
 from smtpraft.admin.client.api import ApiClient, EndpointError, Json
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import page_beside
-from smtpraft.admin.client.output import print_json, print_rows, printable
+from smtpraft.admin.client.output import print_json, print_rows, printable, short_span, table_lines
 from smtpraft.cli import older_nodes
 from smtpraft.types import node_order
 
@@ -22,10 +22,11 @@ _HEADERS: Final = (
 )  # fmt: skip
 _OPTIONAL_HEADERS: Final = ("LANE", "WORKERS", "ENCRYPTED", "REVISION")
 """Each is shown if a row has a value for it."""
+_DESTINATION_HEADERS: Final = ("DESTINATION", "WAITING", "OLDEST", "RETURNED IN 12 H", "COMMONEST REPLY")
 
 
 def status(client: ApiClient, arguments: Namespace) -> int:
-    """Print a line for each endpoint and for each other member; then, on stderr, the troubles and the page's URL."""
+    """Print a line for each endpoint and for each other member; then, on stderr, the verdict and the page's URL."""
     client.check_files()
     found: list[tuple[str, Json]] = []
     failures: list[CommandError] = []
@@ -47,6 +48,8 @@ def status(client: ApiClient, arguments: Namespace) -> int:
             print(f"smtpraft: {printable(notice)}", file=sys.stderr)
         for line in _trouble_lines(found, judged):
             print(printable(line), file=sys.stderr)
+        for line in _destination_lines(judged[0][1]):
+            print(line, file=sys.stderr)
         if page := page_beside(found[0][0], arguments.config, os.environ):
             print(f"Status page: {printable(page)} (see `smtpraft help page`)", file=sys.stderr)
     for failure in failures:
@@ -138,6 +141,16 @@ def _trouble_lines(found: list[tuple[str, Json]], judged: list[tuple[Json, dict[
                 yield from (f"  {line}" for line in (*trouble["details"], trouble["remedy"]))
     if summary:
         yield f"Mail: {summary}"
+
+
+def _destination_lines(overview: Mapping[str, Any]) -> list[str]:
+    """Return the table of the destinations with the most waiting or returned mail, or nothing if there are none."""
+    destinations = overview.get("health", {}).get("destinations", ())  # releases up to 0.6.0 have none
+    rows = [
+        (each["name"], each["waiting"], short_span(each["oldest_age_s"]), each["returned"], each["reply"] or "-")
+        for each in destinations
+    ]
+    return table_lines(_DESTINATION_HEADERS, rows) if rows else []
 
 
 def _overview_of(client: ApiClient, endpoint: str) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from smtpraft.admin.client.api import ApiClient, EndpointError
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, printable
+from smtpraft.admin.client.output import print_json, printable, short_span
 
 if TYPE_CHECKING:
     import curses
@@ -69,7 +69,7 @@ def lines_of(view: dict[str, Any], width: int) -> list[tuple[str, str]]:
     cluster, now, queue = view["cluster"], view["history"]["now"], view["queue"]
     whole = cluster["up"] == len(view["nodes"]) and cluster["has_quorum"]
     state = f"{cluster['up']} of {len(view['nodes'])} nodes" + ("" if cluster["has_quorum"] else ", NO MAJORITY")
-    since = f" for {_span(view['time'] - cluster['leader_since'])}" if cluster["leader_since"] else ""
+    since = f" for {short_span(view['time'] - cluster['leader_since'])}" if cluster["leader_since"] else ""
     leads = f"{cluster['leader_id']} leads{since}" if cluster["leader_id"] else "nobody leads"
     rates = f"accepted {now['accepted']:g}/s  delivered {now['delivered']:g}/s  not delivered {now['failed']:g}/s"
     waits = f"queue  queued {queue['queued']}  deferred {queue['deferred']}  held {queue['held']}"
@@ -80,7 +80,7 @@ def lines_of(view: dict[str, Any], width: int) -> list[tuple[str, str]]:
         (f"smtpraft {view['version']}  {state}  term {cluster['term']}  {leads}", "head" if whole else "bad"),
         (f"{rates}  dot to 250 p50 {_ms(now['ack_p50_ms'])} p99 {_ms(now['ack_p99_ms'])}", ""),
         (_spark(view["history"]["accepted"], width), "soft"),
-        (f"{waits}  oldest {_span(queue['oldest_age_s'])}", ""),
+        (f"{waits}  oldest {short_span(queue['oldest_age_s'])}", ""),
         ("", ""),
         (f"{head} {'MAIL':>7}", "head"),
     ]
@@ -109,13 +109,3 @@ def _spark(values: list[float], width: int) -> str:
 
 def _ms(value: float | None) -> str:
     return "-" if value is None else f"{value:.1f}ms"
-
-
-def _span(seconds: float | None) -> str:
-    if seconds is None:
-        return "-"
-    whole = max(0, int(seconds))
-    for unit, size in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if whole >= size:
-            return f"{whole // size} {unit}"
-    return f"{whole} s"

@@ -358,6 +358,7 @@ class OutcomeBuilder:
     ) -> list[Outcome]:
         """Like `outcome`, for new single-recipient messages that were all delivered locally with `answer`."""
         self._metrics.recipients["delivered"] += len(infos)
+        self._metrics.bounces_delivered += sum(info.is_bounce for info in infos)
         if (told := event_writer(log)) is not None:
             where = (destination.name, destination.site)
             how = (answer.code, answer.status, answer.text, answer.command, "-", 1, 0.0, "-")  # as in `log_result`
@@ -379,6 +380,7 @@ class OutcomeBuilder:
         """Log and count a successful delivery, and return its result."""
         reply = _with_security(_reply_text(answer), peer.security)
         _count_delivery(self._metrics, peer.security)
+        self._metrics.bounces_delivered += info.is_bounce
         log_result(info, recipient, destination, _DELIVERED, answer, peer, 0)
         ordinal, attempt, server = recipient.ordinal, recipient.attempts + 1, _server_name(destination, peer)
         return Result(ordinal, attempt, _DELIVERED, 0, answer.status, reply, server, peer.security)
@@ -739,6 +741,8 @@ class DeliveryMetrics:
         "deliveries_outside_lane", "Recipients delivered by SMTP or LMTP without the fast path."
     )
     bounces: int = counter("delivery_bounces", "Bounces sent to senders.")
+    bounces_delivered: int = 0
+    """The part of the delivered recipients that got one of our own notifications."""
     dead_letters: int = counter("delivery_dead_letters", "Failed messages without a sender to notify.")
     abandoned: int = counter("delivery_abandoned", "Attempts given up: no contact with a majority.")
     """Also those stopped before the last step because this node lost the message."""

@@ -171,6 +171,7 @@ class Reporter:
         if delivered is not None:
             self._report(job, delivered)
             return
+        self._note_return(job, outcome)
         if job.queue.destination.transport in (RouteKind.LMTP, RouteKind.SMTP) and not job.queue.destination.mx:
             for recipient, answer in answered:
                 if answer.verdict is DeliveryStatus.FAILED:
@@ -199,6 +200,12 @@ class Reporter:
         if not self._source.settings.routes and destination.transport is RouteKind.MAILDIR:
             for address in taken:
                 put_bounded(self.maildir_domains, canonical_domain(split(address)[1]), None, DOMAINS_MAX)
+
+    def _note_return(self, job: Job, outcome: Outcome) -> None:
+        for result in outcome.results:
+            if result.state in (RecipientState.FAILED, RecipientState.EXPIRED):
+                self._records.returned_mail.add(job.queue.destination.name, result.reply, self._client.now_ms())
+                return
 
     def _judged(self, job: Job, answered: Answered, seconds: float) -> Answered:
         """Record the failures of an attempt, and return its answers as they are to be reported."""

@@ -98,7 +98,7 @@ def admin_routes(
     return [
         *ProbeHandlers(node, mail.readiness.checks, is_draining).routes(),
         *status.routes(),
-        *QueueHandlers(client, search, mail.accounts.book.serves, mail.follower.wait_current).routes(),
+        *QueueHandlers(client, search, mail.accounts.book.serves, mail.follower.wait_current, node).routes(),
         *SearchHandlers(search).routes(),
         *OutcomeHandlers(daemon.history.feed, node.status, client.to_wall_ms, is_draining).routes(),
         *KeyHandlers(daemon.keys).routes(),

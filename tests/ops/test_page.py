@@ -583,13 +583,28 @@ def test_the_headline_shows_an_ageing_queue_but_not_a_few_messages_for_a_dead_do
     deferred(rig)
     until_blocking(lambda: rig.ask(first, "/v1/overview")["queue"]["oldest_age_s"] > AGED_S + 1.5)
     page.wait_text("#destination-rows", "down")
+    page.wait_text("#most-mail-rows", "mx:direct.example")
     assert page.text("#verdict") == HEALTHY
     rig.store.rule = replying(dot="452 4.2.2 the mailbox is full")
     for number in range(5):
         rig.send(second, f"full{number}@example.org")
-    page.wait_text("#verdict.warn", "The queue ages: ")
+    page.wait_text("#verdict.warn", "Mail does not arrive: ")
     page.wait_text("#troubles", "the mailbox is full")
     in_three_looks(page, pictures / "ageing")
+
+
+def test_a_healthy_page_shows_the_destinations_with_waiting_or_returned_mail_and_their_replies_as_text(
+    page: Page, rig: PageCluster, pictures: Path
+) -> None:
+    marked_up = "452 4.2.2 <img src=x> the mailbox is full, " + "and stays so " * 30
+    rig.store.rule = replying(dot=marked_up)
+    rig.send(rig.nodes[1], "full@example.org")
+    for node in rig.nodes:
+        rig.send(node, "nobody@example.net")
+    page.wait_text("#most-mail-rows", "550 5.1.1 no such mailbox")
+    page.wait_text("#most-mail-rows", marked_up[:100])
+    assert page.text("#verdict") == HEALTHY
+    in_three_looks(page, pictures / "most-mail")
 
 
 def test_the_headline_shows_a_poison_message(page: Page, rig: PageCluster, pictures: Path) -> None:

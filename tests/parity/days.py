@@ -50,11 +50,11 @@ def kind_of(recipient: str) -> str:
 
 
 HARMLESS: Final = (
-    Day("office.test", {"good": 167, "greylisted": 20, "spam": 6, "typo": 4, "full": 1, "nowhere": 2}, ("typo",) * 6),
+    Day("office.test", {"good": 169, "greylisted": 20, "spam": 4, "typo": 4, "full": 1, "nowhere": 2}, ("typo",) * 6),
     Day("newsletter.test", {"good": 970, "closed": 15, "silent": 15}, is_by_mx=True),
     Day("scanner.test", {"scan": 5}),
 )
-"""These deserve no warning."""
+"""These deserve no warning. A fifth own message that is returned as spam would be one: "Mail does not arrive"."""
 DEAD_ADDRESSES: Final = (
     Day("typos.test", {"typo": 40}),
     Day("former.test", {"former": 40}),

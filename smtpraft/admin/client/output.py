@@ -31,15 +31,30 @@ def show_rows(style: str, facts: object, headers: Sequence[str], rows: Sequence[
 
 def print_rows(headers: Sequence[str], rows: Sequence[Sequence[object]], style: str) -> None:
     """Print rows as `simple` aligned columns or a ruled `table`."""
+    print("\n".join(table_lines(headers, rows, style)))
+
+
+def table_lines(headers: Sequence[str], rows: Sequence[Sequence[object]], style: str = "simple") -> list[str]:
+    """Return the lines of `print_rows`, with control characters escaped."""
     cells = [[printable(str(cell)) for cell in row] for row in (headers, *rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headers))]
     lines = [[cell.ljust(width) for cell, width in zip(row, widths, strict=True)] for row in cells]
     if style == "table":
         rule = "+-" + "-+-".join("-" * width for width in widths) + "-+"
         ruled = ["| " + " | ".join(line) + " |" for line in lines]
-        print("\n".join([rule, ruled[0], rule, *ruled[1:], rule] if rows else [rule, ruled[0], rule]))
-    else:
-        print("\n".join("  ".join(line).rstrip() for line in lines))
+        return [rule, ruled[0], rule, *ruled[1:], rule] if rows else [rule, ruled[0], rule]
+    return ["  ".join(line).rstrip() for line in lines]
+
+
+def short_span(seconds: float | None) -> str:
+    """Return a duration in its largest unit, such as "3 h"; "-" for None."""
+    if seconds is None:
+        return "-"
+    whole = max(0, int(seconds))
+    for unit, size in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if whole >= size:
+            return f"{whole // size} {unit}"
+    return f"{whole} s"
 
 
 def print_json(value: object) -> None:

@@ -11,6 +11,7 @@ A bar covers one minute for `hour`, 30 minutes for `day`, and three hours for `w
 - deferred: recipients, once for each attempt
 - refused: senders, recipients and messages that got a 5xx reply. In the API, `refused` also counts 4xx replies
 - told to retry: 4xx replies, such as those of the greylist
+- notifications: the delivered recipients that got one of our own notifications
 
 The nodes copy each other's counts and save them every 20 s, and save at a stop. If a node is killed, up to 20 s of its
 counts may be missing. A message that is delivered twice counts twice.
@@ -39,7 +40,8 @@ from smtpraft.runtime.files import replace_file
 log = logging.getLogger("smtpraft.admin.server")
 
 FILE_NAME: Final = "charts.json"
-SERIES: Final = ("accepted", "delivered", "deferred", "returned", "refused", "refused_for_now")  # stored: append only
+SERIES: Final = ("accepted", "delivered", "deferred", "returned", "refused", "refused_for_now", "notifications")
+"""Stored, and sent to other members: append only. An older release keeps and ignores the counts that it lacks."""
 
 
 class ChartPeriod(NamedTuple):
@@ -94,6 +96,7 @@ class ChartView(Struct):
     returned: Annotated[list[int], doc("Recipients that failed for good or expired.")]
     refused: Annotated[list[int], doc("Senders, recipients and messages that got a 4xx or 5xx reply.")]
     refused_for_now: Annotated[list[int], doc("Those of them with a 4xx reply. Release 0.2.0 counts none.")]
+    notifications: Annotated[list[int], doc("Those of `delivered` with our own notifications, from release 0.7.0 on.")]
     ack_p50_ms: Annotated[list[float | None], doc("The time from the final dot to the 250 reply.")]
     ack_p99_ms: list[float | None]
     unanswered: Annotated[list[str], doc("Members that are down or too old. Their last known counts are included.")]

@@ -36,6 +36,8 @@ class Sample(NamedTuple):
     refused: int = 0
     refused_for_now: int = 0
     """The part of `refused` with a 4yz reply."""
+    notifications: int = 0
+    """The part of `delivered` that got one of our own notifications."""
 
 
 @dataclass(slots=True)

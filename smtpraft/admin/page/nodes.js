@@ -54,6 +54,12 @@ function drawQueue(view) {
   ]);
   redraw("destination-rows", view.destinations.length ? view.destinations.map(destinationRow) : [emptyRow(3, "Nothing waits", "Mail that cannot be delivered at once is counted here, by destination.")]);
 }
+function drawMostMail({ health: { destinations = [] } }) {  // a node that has gone back to 0.6.0 sends none
+  $("most-mail").hidden = !destinations.length;
+  redraw("most-mail-rows", destinations.map(({ name, waiting, oldest_age_s: age, returned, reply }) => el("tr", {},
+    cell("", { class: "long name" }, isolated(name)), cell("Waiting", { class: "num" }, whole(waiting)), cell("Oldest", { class: "num" }, span(age)),
+    cell("Returned in 12 h", { class: "num" }, whole(returned)), cell("Reply", { class: "long" }, reply ? isolated(reply) : "–"))));
+}
 function destinationRow({ name, down, suspended, next_try: nextTry, waiting, connections }) {
   const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null;
   const reason = state && el("div", { class: "soft" }, isolated(suspended || down), !suspended && nextTry ? `; next try ${clock(nextTry)}` : "");

@@ -48,7 +48,7 @@ function askToRemedy({ label, effect, path, body }) {
 }
 function drawStatus(view) {
   takeLiveChart(view.history);
-  drawTiles(view); drawNodes(view); drawRaft(view); drawQueue(view);
+  drawMostMail(view); drawTiles(view); drawNodes(view); drawRaft(view); drawQueue(view);
   if (chosenPeriod() === "live") drawCharts();
 }
 panels.status = { show: () => { loadCharts(); loadEvents(); }, follow: drawStatus };

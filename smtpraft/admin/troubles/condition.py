@@ -17,6 +17,7 @@ FILTERS_MAX: Final = 5
 TASKS_MAX: Final = 10
 DOMAINS_MAX: Final = 3
 FILES_MAX: Final = 3
+TALLIES_MAX: Final = 20  # destinations; more than are shown, because the members' counts are added up
 TASK_BYTES_MAX: Final = 40
 NAME_BYTES_MAX: Final = 300
 PROBLEM_BYTES_MAX: Final = 250
@@ -98,6 +99,18 @@ class FilterFailure(Struct):
     """Why the filter does not work now. Only a filter that mail must pass has one."""
 
 
+class DestinationMail(Struct, array_like=True):
+    """A member's waiting and returned messages for one destination."""
+
+    name: str
+    waiting: int = 0
+    oldest_age_s: int | None = None
+    returned: int = 0
+    reply: str = ""
+    reply_count: int = 0
+    """About how many of the messages have got a reply like `reply`, their commonest."""
+
+
 class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     """A member's answer to `CONDITION`."""
 
@@ -131,8 +144,13 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     """Release 0.4.0 says of each that it refuses nearly all mail. So the other routes are in `hindered`."""
     hindered: list[RefusingRoute] = []
     aged_messages: int = 0
-    """Its messages that count for the trouble `ageing`, with their commonest reply. Release 0.5.0 does not say."""
+    """Its waiting messages that count for the trouble `ageing`. Release 0.5.0 does not say."""
+    returned_messages: int = 0
+    """Its returned messages that count for it. Release 0.6.0 does not say."""
     aged_reply: str = ""
+    """The commonest reply to both."""
+    destinations: list[DestinationMail] | None = None
+    """Those with the most waiting or returned mail. None from releases up to 0.6.0."""
     login_problem: str = ""
     """Why no Dovecot server checks its logins."""
     stray_domains: list[str] = []
@@ -140,6 +158,11 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     loop_percent: int = 0
     """The share of the last minutes in which its event loop was busy."""
     workers: int = 0
+
+    @property
+    def harmed_messages(self) -> int:
+        """All its messages that count for the trouble `ageing`."""
+        return self.aged_messages + self.returned_messages
 
     def page_url(self, cluster_address: str) -> str | None:
         """Return the URL of the member's status page, or None if it listens only on another machine's loopback."""
@@ -167,6 +190,8 @@ def _shorter(condition: NodeCondition) -> Iterator[NodeCondition]:
 
 
 CONDITION: Final = Query("condition", NoArguments, NodeCondition, timeout_s=0.7, shorter=_shorter)
+FORGET_HARM: Final = Query("forget-harm", NoArguments, NoArguments, timeout_s=0.7)
+"""Sets a member's `returned_messages` to 0. Releases up to 0.6.0 decline."""
 
 
 def abridged(text: str, size_bytes: int) -> str:

@@ -16,6 +16,7 @@ from smtpraft.admin.troubles import absence, unreached
 from smtpraft.admin.troubles.backups import backup_troubles
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, RefusingRoute, ServerOutage
+from smtpraft.admin.troubles.destinations import DestinationMailView
 from smtpraft.admin.troubles.findings import CheckLevel, worst_level
 from smtpraft.admin.troubles.losses import FailedMail, Losses
 from smtpraft.admin.troubles.readiness import CHECKS
@@ -40,7 +41,7 @@ FILTER_WINDOW_S: Final = 300
 LOAD_WINDOW_S: Final = 180
 FULL_PERCENT: Final = 65  # a full loop may show only 70: its waits for the interpreter's lock are not counted
 WORKERS: Final = 2  # docs/scaling.md has the reason
-AGED_MIN: Final = 5  # messages, on all nodes together
+HARMED_MIN: Final = 5  # messages, on all nodes together
 SUSPENSIONS_MAX: Final = 5
 KEYS_MAX: Final = 5
 KEY_PATIENCE_S: Final = 86_400  # publishing a record is a step of each rotation, and no fault at first
@@ -130,6 +131,12 @@ class ActionView(Struct, frozen=True):
 
 
 _RETRY: Final = ActionView("Retry now", "All deferred mail is tried again now.", "/v1/queue/flush", {"all": True})
+_RETRY_AND_FORGET: Final = ActionView(
+    "Mark as repaired",
+    f"{_RETRY.effect} The mail that was returned so far no longer counts, and is not sent again.",
+    _RETRY.path,
+    _RETRY.body,
+)
 
 
 class TroubleView(Struct):
@@ -155,6 +162,9 @@ class TroublesView(Struct):
     ] = []
     summary: Annotated[str, doc("The figures of `mail`, as a line for people.")] = ""
     mail: MailSummaryView = MailSummaryView()
+    destinations: Annotated[
+        list[DestinationMailView], doc("The five with the most waiting or returned mail, also without a trouble.")
+    ] = []
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -192,6 +202,7 @@ class ClusterFacts:
     suspended: Mapping[str, str] = field(default_factory=dict)
     """The reason, by destination."""
     mail: MailSummaryView = field(default_factory=MailSummaryView)
+    destinations: Sequence[DestinationMailView] = ()
     poison: int = 0
     losses: Losses = field(default_factory=Losses)
     service: ServiceFacts = field(default_factory=ServiceFacts)
@@ -206,9 +217,9 @@ def judge(facts: ClusterFacts) -> TroublesView:
     troubles = [each for each in found if each.level != _NOTICE]
     notices = [each for each in found if each.level == _NOTICE]
     summary = summarize(facts.mail)
-    if not troubles:
-        return TroublesView("ok", f"{HEALTHY}: {summary}", [], facts.node_id, notices, summary, facts.mail)
-    return TroublesView(troubles[0].level, troubles[0].title, troubles, facts.node_id, notices, summary, facts.mail)
+    level = troubles[0].level if troubles else "ok"
+    headline = troubles[0].title if troubles else f"{HEALTHY}: {summary}"
+    return TroublesView(level, headline, troubles, facts.node_id, notices, summary, facts.mail, [*facts.destinations])
 
 
 def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -616,18 +627,34 @@ def _clocks_apart(facts: ClusterFacts) -> Iterator[TroubleView]:
             yield TroubleView("clock", _WARNING, title, details, "Run `timedatectl set-ntp true` there.")
 
 
+def _harm(facts: ClusterFacts) -> Iterator[TroubleView]:
+    conditions = facts.conditions.values()
+    aged = sum(each.aged_messages for each in conditions)
+    returned = sum(each.returned_messages for each in conditions)
+    if aged + returned < HARMED_MIN:
+        return
+    counts, commands = [], []
+    if aged:
+        counts.append(f"{_count(aged, 'message has', 'messages have')} waited for over an hour")
+        commands.append("`smtpraft queue list`")
+    if returned:
+        counts.append(f"{_count(returned, 'message was', 'messages were')} returned in the last 12 hours")
+        commands.append("`smtpraft trace --state returned`")
+    remedy = f"See why with {' and '.join(commands)}. Once that is repaired, run `smtpraft queue flush`."
+    if returned:
+        remedy += " Returned mail then no longer counts, but its senders have to send it again."
+    reply = max(conditions, key=lambda each: each.harmed_messages).aged_reply
+    yield TroubleView(
+        "ageing",
+        _WARNING,
+        f"Mail does not arrive: {', and '.join(counts)}",
+        [f"The most frequent reply: {reply}"],
+        remedy,
+        [_RETRY_AND_FORGET if returned else _RETRY],
+    )
+
+
 def _queue(facts: ClusterFacts) -> Iterator[TroubleView]:
-    aged = sum(each.aged_messages for each in facts.conditions.values())
-    if aged >= AGED_MIN:
-        reply = max(facts.conditions.values(), key=lambda each: each.aged_messages).aged_reply
-        yield TroubleView(
-            "ageing",
-            _WARNING,
-            f"The queue ages: {aged} messages have waited for over an hour",
-            [f"The most frequent reply: {reply}"],
-            "See why with `smtpraft queue list`. Once that is repaired, run `smtpraft queue flush`.",
-            [_RETRY],
-        )
     if facts.poison:
         effect = "All poison messages are tried again. One that still fails is held again."
         yield TroubleView(
@@ -982,7 +1009,7 @@ def _load(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_leaders, _stalls, _majority, _outages, _ways_out, _filters, _readiness, _lags, _queue, _certificates),
-    *(_refusals, _losses, _routine_losses, _logins, _maildirs),
+    *(_refusals, _harm, _losses, _routine_losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
     _erasing,
     *(_backups, _load),

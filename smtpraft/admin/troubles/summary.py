@@ -22,11 +22,12 @@ class MailSummaryView(Struct, frozen=True):
     waiting: Annotated[int, doc("Messages in the queue that are not held.")] = 0
     oldest_age_s: Annotated[float | None, doc("Of those. null if none waits, or the disk did not respond.")] = None
     held: Annotated[int, doc("Messages that are held, kept or quarantined.")] = 0
+    notifications: Annotated[int, doc("The part of `delivered` that got our own notifications, such as bounces.")] = 0
 
 
 def summarize(mail: MailSummaryView) -> str:
-    """Return the figures as one line for people."""
-    hour = f"{mail.delivered} delivered, {mail.returned} returned, {mail.refused} refused"
+    """Return the figures as one line for people, to whom a bounce is no delivery."""
+    hour = f"{mail.delivered - mail.notifications} delivered, {mail.returned} returned, {mail.refused} refused"
     if mail.told_to_retry:
         hour += f", {mail.told_to_retry} told to retry"
     held = f"; {mail.held} held" if mail.held else ""

@@ -6,7 +6,10 @@
     deferrals   rules 1 and 2: what is deferred
     share       rule 3: the share of the recipients that fail
     waiting     rule 4: the mail that is stuck
+    harm        rule 5: the mail that does not arrive
     troubles    what the operator is told
+    tallies     waiting and returned mail by destination, whatever the rules say
 
-docs/failures.md states the rules. Rules 3 and 4 change no delivery, except that rule 2 asks whether rule 3 holds.
+docs/failures.md states the rules. Rules 3 to 5 change no delivery, except that rule 2 asks whether rule 3 holds.
+A change of a rule must improve the scores of `python -m tests.days`.
 """

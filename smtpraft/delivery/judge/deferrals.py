@@ -11,7 +11,8 @@ from __future__ import annotations
 from typing import Final
 
 from smtpraft.delivery.attempt import DeliveryStatus, FailureScope, RecipientResult, as_deferral, deferred
-from smtpraft.delivery.judge.records import Answers, DatedAnswer, RouteRecords
+from smtpraft.delivery.judge.harm import DatedAnswer
+from smtpraft.delivery.judge.records import Answers, RouteRecords
 from smtpraft.delivery.judge.replies import (
     LOGIN_NEEDED,
     NOT_TRIED,

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
 from smtpraft.delivery.attempt import DeliveryStatus, FailureScope, RecipientResult
+from smtpraft.delivery.judge.harm import HOUR_MS, DatedAnswer, Harm
 from smtpraft.delivery.judge.replies import has_recipient_words, is_untried
 from smtpraft.delivery.judge.share import FailedAddress, Share
+from smtpraft.delivery.judge.tallies import ReturnedMail
 from smtpraft.delivery.loops import is_loop
 from smtpraft.delivery.routes import MX, NO_ROUTE, Destination, Routes
 from smtpraft.protocols.mail.mailbox import TAG_DELIMITER, without_tag
@@ -19,16 +21,10 @@ from smtpraft.runtime.cache import put_bounded
 from smtpraft.spool.types import MessageId, MessageInfo, Recipient
 
 REMEMBERED_MAX: Final = 2000  # returned messages, and refused senders, for each route
+REACHED_MAX: Final = 2000  # domains
 STRANGERS: Final = "<strangers>"  # all of them are one sender
 
 Answers = Sequence[tuple[Recipient, RecipientResult]]
-
-
-class DatedAnswer(NamedTuple):
-    """A server's answer, and when it came."""
-
-    answer: RecipientResult
-    at_ms: int
 
 
 @dataclass(slots=True)
@@ -38,6 +34,7 @@ class RouteRecord:
     key: str
     """Its key in `RouteRecords.last_deliveries`."""
     share: Share = field(default_factory=Share)
+    harm: Harm = field(default_factory=Harm)
     returned: dict[MessageId, DatedAnswer] = field(default_factory=dict)
     """The messages that were returned since the last delivery."""
     spent_returns: dict[MessageId, DatedAnswer] = field(default_factory=dict)
@@ -46,6 +43,8 @@ class RouteRecord:
     """The last words for the account that each sender has got since its last delivery."""
     takes_other_senders: bool = False
     """True if the route has delivered mail since `refused_senders` last got a new sender."""
+    reached: dict[str, None] = field(default_factory=dict)
+    """At `mx:`, the domains that have taken mail since the node started."""
 
 
 class RouteRecords:
@@ -58,6 +57,7 @@ class RouteRecords:
         self.by_route: dict[Destination, RouteRecord] = {}
         self.last_deliveries: dict[str, int] = {}
         """The cluster time of each route's last delivery. The node saves only this across a restart."""
+        self.returned_mail = ReturnedMail()
         self.configure(routes)
 
     def configure(self, routes: Routes) -> None:
@@ -90,6 +90,13 @@ class RouteRecords:
             return ""
         return without_tag(info.sender.lower(), TAG_DELIMITER) if self.is_own(info) else STRANGERS
 
+    def is_excused(self, destination: Destination, info: MessageInfo, answer: RecipientResult) -> bool:
+        """True for the failures of an ordinary day, which rule 5 does not count."""
+        is_forwarded = not self.is_own(info) and (destination.mx or self.is_relay(destination))
+        is_dead_domain = destination.mx and not answer.code and destination.host not in self.of(destination).reached
+        # A relay's vague statuses are an excuse too: Microsoft answers each unknown user with one.
+        return is_forwarded or is_dead_domain or has_recipient_words(answer, is_relay=False)
+
     def delivered(
         self,
         destination: Destination,
@@ -105,6 +112,9 @@ class RouteRecords:
         now_ms = self.last_deliveries[record.key] = self.now_ms()
         record.share.delivered(addresses, now_ms - int(seconds * 1000))
         record.returned.clear()
+        record.harm.delivered_by_hour[now_ms // HOUR_MS] += len(addresses)
+        if destination.mx and destination.host not in record.reached:
+            put_bounded(record.reached, destination.host, None, REACHED_MAX)
         if record.spent_returns and self.is_own(message()):
             record.spent_returns.clear()
         if record.refused_senders:
@@ -120,7 +130,8 @@ class RouteRecords:
             if answer.verdict is DeliveryStatus.DELIVERED or is_untried(answer) or is_loop(answer):
                 continue
             if not recipient.attempts and not has_recipient_words(answer, is_relay=self.is_relay(destination)):
-                record.share.failed(recipient.address, FailedAddress(answer, began_ms, self.is_own(info), now_ms))
+                failure = FailedAddress(answer, info.id, began_ms, self.is_own(info), now_ms)
+                record.share.failed(recipient.address, failure)
             if answer.scope is FailureScope.ACCOUNT:
                 sender = self.sender_of(info)
                 if sender not in record.refused_senders:
@@ -137,12 +148,19 @@ class RouteRecords:
                 continue
             record.share.note_waiting(recipient.address, None)
             put_bounded(record.returned, info.id, DatedAnswer(answer, now_ms), REMEMBERED_MAX)
+            if not self.is_excused(destination, info, answer):
+                record.harm.note_returned(info.id, answer, now_ms)
+
+    def forget_harm(self) -> None:
+        """Let the mail that was returned so far no longer count for rule 5, because an operator reports a repair."""
+        for record in self.by_route.values():
+            record.harm.returned.clear()
 
     def lookup_deferred(self, address: str, answer: RecipientResult) -> None:
         """Record that a mail store could not say whether it has a mailbox. That mail waits at its sender."""
         store = self._routes.find(address)
         if store is not None and not has_recipient_words(answer, is_relay=self.is_relay(store)):
-            failure = FailedAddress(answer, self.now_ms(), is_own=False, seen_waiting_ms=None)
+            failure = FailedAddress(answer, address, self.now_ms(), is_own=False, seen_waiting_ms=None)
             self.of(store).share.failed(address, failure)
 
 

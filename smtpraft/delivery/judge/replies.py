@@ -73,6 +73,11 @@ def is_untried(answer: RecipientResult) -> bool:
     return not answer.code and answer.text.startswith(NOT_TRIED)
 
 
+def plain_words(text: str) -> tuple[str, ...]:
+    """Return the first words of a reply without its addresses and ids, which differ from message to message."""
+    return tuple(filter(str.isalpha, text[:80].split()))
+
+
 def is_listed(answer: RecipientResult, entries: Sequence[str]) -> bool:
     """True if the reply begins with an entry such as `550 5.4.6` or `5.4.6`, or has one such as `limit` anywhere."""
     if not entries:

@@ -1,7 +1,8 @@
-"""Rule 3: a route has a trouble if five addresses have failed, and they are a third of failures plus deliveries.
+"""Rule 3: a route has a trouble if five messages have failed, and their addresses are a third of all that were tried.
 
-Both are counted by the minute. The *window* is the newest minutes, until they cover five minutes and 30 recipients, but
-at most 24 hours. So a busy route is judged quickly, and a quiet one by enough mail. No I/O; the caller passes the time.
+Failures and deliveries are counted by the minute. The *window* is the newest minutes, until they cover five minutes and
+30 recipients, but at most 24 hours. So a busy route is judged quickly, and a quiet one by enough mail. No I/O; the
+caller passes the time.
 
 An attempt counts for the minute in which it began. At a server that is down, it counts for the minute in which its mail
 was accepted.
@@ -9,15 +10,15 @@ was accepted.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from smtpraft.delivery.attempt import RecipientResult
-from smtpraft.runtime.cache import put_bounded
 
 MINUTE_MS: Final = 60_000
-FAILED_MIN: Final = 5
+FAILED_MIN: Final = 5  # messages; one refused attachment for many people is no outage
 WINDOW_MS_MIN: Final = 5 * MINUTE_MS
 WINDOW_MS_MAX: Final = 24 * 60 * MINUTE_MS
 WINDOW_RECIPIENTS_MIN: Final = 30
@@ -32,19 +33,22 @@ class Counts:
     failed: int = 0
     failed_own: int = 0
     """The part of `failed` that users and trusted clients have sent."""
+    messages: int = 0
+    """Only in the window: the different messages of the failures."""
+    own_messages: int = 0
 
     @property
     def is_failing(self) -> bool:
         """True if rule 3 holds."""
-        return self._is_a_third(self.failed)
+        return self.messages >= FAILED_MIN and self._is_a_third(self.failed)
 
     @property
     def is_failing_own_mail(self) -> bool:
         """True if rule 3 holds without the failures of strangers' mail."""
-        return self._is_a_third(self.failed_own)
+        return self.own_messages >= FAILED_MIN and self._is_a_third(self.failed_own)
 
     def _is_a_third(self, failed: int) -> bool:
-        return failed >= FAILED_MIN and 3 * failed >= failed + self.delivered
+        return 3 * failed >= failed + self.delivered
 
 
 @dataclass(slots=True)
@@ -52,6 +56,8 @@ class FailedAddress:
     """The newest failure of one address."""
 
     answer: RecipientResult
+    message: str
+    """Its id. A failed lookup has the address instead."""
     began_ms: int
     is_own: bool
     seen_waiting_ms: int | None
@@ -65,6 +71,9 @@ class Share:
         self._minutes: dict[int, Counts] = {}
         self.failures: dict[str, FailedAddress] = {}
         """By address in lower case, the newest last. Invariant: each is counted in one of `_minutes`."""
+        self._own_messages: Counter[str] = Counter()
+        self._other_messages: Counter[str] = Counter()
+        """Invariant: these two count the entries of `failures` by message, and have no zeros."""
 
     def delivered(self, addresses: Sequence[str], began_ms: int) -> None:
         """Count deliveries. Each erases the failure of its address."""
@@ -79,7 +88,10 @@ class Share:
         minute = self._minute(failure.began_ms)
         minute.failed += 1
         minute.failed_own += failure.is_own
-        put_bounded(self.failures, address.lower(), failure, ADDRESSES_MAX)
+        self.failures[address.lower()] = failure
+        self._messages_like(failure)[failure.message] += 1
+        if len(self.failures) > ADDRESSES_MAX:
+            self._forget(next(iter(self.failures)))
 
     def note_waiting(self, address: str, at_ms: int | None) -> None:
         """Record that mail still waits for a deferred address; with None, that the mail was returned."""
@@ -106,6 +118,8 @@ class Share:
             total.delivered += minute.delivered
             total.failed += minute.failed
             total.failed_own += minute.failed_own
+        total.own_messages = len(self._own_messages)
+        total.messages = total.own_messages + len(self._other_messages)
         return total
 
     def _minute(self, at_ms: int) -> Counts:
@@ -115,8 +129,9 @@ class Share:
         return minute
 
     def _erase(self, address: str) -> None:
-        if (failure := self.failures.pop(address, None)) is None:
+        if address not in self.failures:
             return
+        failure = self._forget(address)
         minute = self._minute(failure.began_ms)
         minute.failed -= 1
         minute.failed_own -= failure.is_own
@@ -125,4 +140,17 @@ class Share:
 
     def _forget_through(self, last: int) -> None:
         self._minutes = {number: minute for number, minute in self._minutes.items() if number > last}
-        self.failures = {address: each for address, each in self.failures.items() if each.began_ms // MINUTE_MS > last}
+        for address in [address for address, each in self.failures.items() if each.began_ms // MINUTE_MS <= last]:
+            self._forget(address)
+
+    def _forget(self, address: str) -> FailedAddress:
+        """Remove and return the failure of an address. Its minute still counts it."""
+        failure = self.failures.pop(address)
+        messages = self._messages_like(failure)
+        messages[failure.message] -= 1
+        if not messages[failure.message]:
+            del messages[failure.message]
+        return failure
+
+    def _messages_like(self, failure: FailedAddress) -> Counter[str]:
+        return self._own_messages if failure.is_own else self._other_messages

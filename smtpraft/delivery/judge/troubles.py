@@ -12,8 +12,9 @@ from typing import Final, NamedTuple
 
 from smtpraft.delivery.attempt import GONE_STATUS, RecipientResult, deferred
 from smtpraft.delivery.judge.deferrals import RETURNS_MAX
-from smtpraft.delivery.judge.records import STRANGERS, DatedAnswer, RouteRecord, RouteRecords
-from smtpraft.delivery.judge.replies import is_untried
+from smtpraft.delivery.judge.harm import DatedAnswer, Harm
+from smtpraft.delivery.judge.records import STRANGERS, RouteRecord, RouteRecords
+from smtpraft.delivery.judge.replies import is_untried, plain_words
 from smtpraft.delivery.judge.share import WINDOW_MS_MAX, Counts, FailedAddress
 from smtpraft.delivery.judge.waiting import REPLIES_MAX, SEVERAL, Group, Waiting, WaitingMail
 from smtpraft.delivery.routes import NO_ROUTE, Destination
@@ -42,6 +43,24 @@ class RouteTrouble(NamedTuple):
     """A sender that has got words for the account, if the route takes the mail of others."""
 
 
+class HarmedMail(NamedTuple):
+    """The messages that count for rule 5."""
+
+    waiting: int = 0
+    returned: int = 0
+    replies: Sequence[RecipientResult] = ()
+
+    @property
+    def messages(self) -> int:
+        """The number of both kinds."""
+        return self.waiting + self.returned
+
+    @property
+    def answer(self) -> RecipientResult:
+        """The commonest reason."""
+        return _commonest(self.replies)
+
+
 class RouteTroubles:
     """The troubles of a node's routes."""
 
@@ -50,40 +69,42 @@ class RouteTroubles:
         self._waiting = waiting
         self._unreviewed: list[Destination] = []
         self._troubles: dict[Destination, RouteTrouble] = {}
-        self._aged: dict[Destination, Group] = {}
+        self._harmed: dict[Destination, HarmedMail] = {}
 
     def review(self, suspended: Container[str] = ()) -> list[RouteTrouble]:
         """Judge the next `REVIEW_ROUTES` routes anew, and return the troubles of all. Call it often."""
         if not self._unreviewed:
-            self._unreviewed = list(self._records.by_route | self._troubles | self._aged)
+            self._unreviewed = list(self._records.by_route | self._troubles | self._harmed)
         routes, self._unreviewed = self._unreviewed[:REVIEW_ROUTES], self._unreviewed[REVIEW_ROUTES:]
         for route in routes:
             record = self._records.by_route.get(route)
-            trouble, aged = None, Group()
+            trouble = None
+            harmed = HarmedMail()
             if record is not None and route.name not in suspended:
                 waiting = self._waiting.on(route)
                 trouble = _unrouted(waiting) if route is NO_ROUTE else self._trouble(route, record, waiting)
-                aged = _aged(waiting)
+                harmed = _harmed(record.harm, waiting.aged, self._records.now_ms())
             if trouble is None:
                 self._troubles.pop(route, None)
             else:
                 self._troubles[route] = trouble
-            if aged.count:
-                self._aged[route] = aged
+            if harmed.messages:
+                self._harmed[route] = harmed
             else:
-                self._aged.pop(route, None)
+                self._harmed.pop(route, None)
         return list(self._troubles.values())
 
-    def aged(self) -> tuple[int, RecipientResult]:
-        """Return how many messages count for the trouble `ageing`, and the commonest reply of the route with most."""
-        most = max(self._aged.values(), key=lambda group: group.count, default=Group())
-        return sum(group.count for group in self._aged.values()), _commonest(most.replies)
+    def harmed(self) -> HarmedMail:
+        """Return the sum over all routes as of their last review, with the replies of the route that has most."""
+        routes = self._harmed.values()
+        most = max(routes, key=lambda each: each.messages, default=HarmedMail())
+        return HarmedMail(sum(each.waiting for each in routes), sum(each.returned for each in routes), most.replies)
 
     def _trouble(self, route: Destination, record: RouteRecord, waiting: Waiting) -> RouteTrouble | None:
         now_ms = self._records.now_ms()
         share = record.share.window(now_ms)
         returned = max(record.returned, record.spent_returns, key=len)
-        # Dead domains are normal, so at `mx:` stuck mail counts only while rule 3 holds.
+        # Dead domains are normal. So at `mx:`, unless rule 3 holds, stuck mail counts only if it is several, for long.
         stuck = waiting.stuck if share.is_failing or not route.mx else Group()
         urgent = waiting.stuck_own if self._records.is_relay(route) else stuck
         short_ago_ms, long_ago_ms = now_ms - STUCK_SHORT_MS, now_ms - STUCK_LONG_MS
@@ -97,6 +118,8 @@ class RouteTroubles:
             signs.append(_newest(returned.values()))
         if stuck.has(SEVERAL, since_ms=short_ago_ms) or stuck.has(1, since_ms=long_ago_ms):
             signs.append(stuck.replies)
+        elif waiting.stuck.has(SEVERAL, since_ms=long_ago_ms):
+            signs.append(waiting.stuck.replies)
         if not signs:
             return None
 
@@ -125,9 +148,12 @@ def _unrouted(waiting: Waiting) -> RouteTrouble | None:
     return RouteTrouble(NO_ROUTE, answer, is_critical, 0, waiting.messages.count, Counts(), "")
 
 
-def _aged(waiting: Waiting) -> Group:
-    """Return the mail that counts for `ageing`. Own mail counts from one message on: the nodes add theirs up."""
-    return waiting.aged_stuck if waiting.aged_stuck.count >= max(SEVERAL, waiting.aged_own.count) else waiting.aged_own
+def _harmed(harm: Harm, aged: Group, now_ms: int) -> HarmedMail:
+    """Return the mail of one route that counts for rule 5, from one message on: the nodes add theirs up."""
+    harm.expire(now_ms)
+    if not harm.is_notable(aged.count):
+        return HarmedMail()
+    return HarmedMail(aged.count, len(harm.returned), aged.replies + _newest(harm.returned.values()))
 
 
 def _has_any(refusals: Reversible[DatedAnswer], *, since_ms: int) -> bool:
@@ -147,4 +173,4 @@ def _commonest(answers: Sequence[RecipientResult]) -> RecipientResult:
 
 def _reason(answer: RecipientResult) -> tuple[object, ...]:
     """Return an answer without its addresses and ids."""
-    return answer.code, answer.status[1:], *filter(str.isalpha, answer.text[:80].split())
+    return answer.code, answer.status[1:], *plain_words(answer.text)

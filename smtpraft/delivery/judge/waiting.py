@@ -4,7 +4,8 @@ Its age counts from the later of its acceptance and that delivery. The facts com
 hides nothing. A *scan* reads all mail of this node, so one route's backlog can delay the news of another, but not hide
 it. Notifications, held mail, suspended destinations and mail that we hold back ourselves do not count.
 
-A scan also tells rule 3 for which of its failed addresses mail still waits.
+A scan also tells rule 3 for which of its failed addresses mail still waits, finds the waiting mail of rule 5, and
+counts all mail that is not held by destination.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from smtpraft.delivery.attempt import RCPT, FailureScope, RecipientResult, Reply
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.judge.records import RouteRecords, route_of
 from smtpraft.delivery.judge.replies import has_account_words, has_recipient_words, is_untried
+from smtpraft.delivery.judge.tallies import Tallies, Tally
 from smtpraft.delivery.routes import Destination
 from smtpraft.spool.types import MessageId, MessageInfo, Recipient, is_full_page
 from smtpraft.types import NodeId
@@ -68,17 +70,15 @@ class Group:
 
 @dataclass(slots=True)
 class Waiting:
-    """What a scan has found on one route. Only `aged_stuck` has mail whose last reply is a 4xx with recipient words."""
+    """What a scan has found on one route. Only `aged` has mail whose last reply is a 4xx with recipient words."""
 
     delivered_ms: int
     """The route's last delivery at that time."""
     messages: Group = field(default_factory=Group)
     stuck: Group = field(default_factory=Group)
     stuck_own: Group = field(default_factory=Group)
-    aged_stuck: Group = field(default_factory=Group)
-    """The mail that has been stuck for an hour."""
-    aged_own: Group = field(default_factory=Group)
-    """Own mail that has waited for an hour at a relay or a mail store, without recipient words."""
+    aged: Group = field(default_factory=Group)
+    """The mail that has waited for an hour, and is stuck or has no excuse."""
 
 
 class WaitingMail:
@@ -91,6 +91,8 @@ class WaitingMail:
         self._records = records
         self._finished: dict[Destination, Waiting] = {}
         self._running: dict[Destination, Waiting] = {}
+        self.by_destination: dict[str, Tally] = {}
+        """The destinations for which the last scan has found the most messages, by name."""
 
     def on(self, route: Destination) -> Waiting:
         """Return what the last scan has found, or the running one if it has found more."""
@@ -100,22 +102,30 @@ class WaitingMail:
             return Waiting(delivered_ms)
         found = max(results, key=lambda each: each.messages.count)
         if found.delivered_ms != delivered_ms:  # that mail is no longer stuck, or its age begins anew
-            return Waiting(delivered_ms, found.messages, aged_own=found.aged_own)
+            return Waiting(delivered_ms, found.messages, aged=found.aged)
         return found
 
     async def scan(self) -> None:
         """Read this node's mail, at `RECIPIENTS_PER_S`. Raises SmtpRaftError if the queue cannot be read."""
         began_ms = self._queue.now_ms()
         self._running = {}
+        tallies = Tallies()
         work = 0
         async for info in self._messages(began_ms):
+            replies: dict[str, str] = {}  # one for each destination of the message
             for recipient in info.recipients:
-                if info.sender and not recipient.state.final:
-                    self._count(info, recipient)
+                if not recipient.state.final:
+                    destination = self._router.destination_of(info, recipient)
+                    replies.setdefault(destination.name, recipient.last_reply if recipient.attempts else "")
+                    if info.sender:
+                        self._count(info, recipient, destination)
                 work += 1
                 if work % STEP == 0:
                     await asyncio.sleep(STEP / RECIPIENTS_PER_S)
+            for name, reply in replies.items():
+                tallies.add(name, reply, _waits_since_ms(info))
         self._finished, self._running = self._running, {}
+        self.by_destination = tallies.largest()
         for place, record in enumerate(list(self._records.by_route.values()), start=1):
             record.share.erase_unseen(began_ms - APPLIED_MS)
             if place % STEP == 0:
@@ -131,8 +141,8 @@ class WaitingMail:
                 return
             after = page[-1].id
 
-    def _count(self, info: MessageInfo, recipient: Recipient) -> None:
-        destination, now_ms = self._router.destination_of(info, recipient), self._queue.now_ms()
+    def _count(self, info: MessageInfo, recipient: Recipient, destination: Destination) -> None:
+        now_ms = self._queue.now_ms()
         is_suspended = destination.name in self._router.suspended
         if not (is_suspended and destination.mx):  # a relay's failures stay, for rule 2 after it is resumed
             self._records.of(destination).share.note_waiting(recipient.address, now_ms)
@@ -146,14 +156,13 @@ class WaitingMail:
         is_relay, is_own = self._records.is_relay(route), self._records.is_own(info)
         reply = _last_answer(recipient, route, is_relay=is_relay)
         is_about_recipient = reply is not None and has_recipient_words(reply, is_relay=is_relay)
-        accepted_ms = info.released_ms or info.accepted_ms
+        accepted_ms = _waits_since_ms(info)
         is_stuck = accepted_ms > found.delivered_ms or reply is None
         stuck_since_ms = max(accepted_ms, found.delivered_ms)
 
-        if is_stuck and now_ms - stuck_since_ms >= AGED_MS:
-            found.aged_stuck.add(info.id, stuck_since_ms, reply)
-        if is_own and not route.mx and not is_about_recipient and now_ms - accepted_ms >= AGED_MS:
-            found.aged_own.add(info.id, accepted_ms, reply)
+        is_excused = not is_stuck and reply is not None and self._records.is_excused(destination, info, reply)
+        if now_ms - accepted_ms >= AGED_MS and not is_excused:
+            found.aged.add(info.id, accepted_ms, reply)
         if reply is not None and reply.code < 500 and is_about_recipient:
             return
         found.messages.add(info.id, accepted_ms, reply)
@@ -161,6 +170,10 @@ class WaitingMail:
             found.stuck.add(info.id, stuck_since_ms, reply)
         if is_stuck and is_own:
             found.stuck_own.add(info.id, stuck_since_ms, reply)
+
+
+def _waits_since_ms(info: MessageInfo) -> int:
+    return info.released_ms or info.accepted_ms
 
 
 def _last_answer(recipient: Recipient, route: Destination, *, is_relay: bool) -> RecipientResult | None:

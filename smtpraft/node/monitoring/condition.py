@@ -18,22 +18,26 @@ from smtpraft.admin.troubles.condition import (
     OUTAGES_MAX,
     PROBLEM_BYTES_MAX,
     REASON_BYTES_MAX,
+    TALLIES_MAX,
     TASK_BYTES_MAX,
     TASKS_MAX,
+    DestinationMail,
     FilterFailure,
     NodeCondition,
     NoWayOut,
     RefusingRoute,
     ServerOutage,
+    abridged,
     cut,
 )
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S
-from smtpraft.cluster.base.queries import NoArguments
+from smtpraft.cluster.base.queries import NO_ARGUMENTS, NoArguments
 from smtpraft.cluster.base.repairs import ErasureReport, StateReport
 from smtpraft.config import configured_filters
 from smtpraft.delivery.attempt import FailureScope, RecipientResult
 from smtpraft.delivery.destination import DestinationQueue, Outage
 from smtpraft.delivery.judge.replies import Words, is_listed, is_untried, words_of
+from smtpraft.delivery.judge.tallies import Tally
 from smtpraft.delivery.judge.troubles import NO_REPLY, RouteTrouble
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
@@ -141,7 +145,7 @@ class OwnCondition:
             if entry.use in failed or entry.use in broken
         ]
         routes = self.failing_routes().listed[:OUTAGES_MAX]
-        aged_messages, aged_answer = self._delivery.troubles.aged()
+        harmed = self._delivery.troubles.harmed()
         return NodeCondition(
             hostname=config.smtp.hostname,
             outages=sorted(self.observe_outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
@@ -162,13 +166,20 @@ class OwnCondition:
             erasure=self._erasure(),
             refusing=[route for route in routes if route.refuses_all],
             hindered=[route for route in routes if not route.refuses_all],
-            aged_messages=aged_messages,
-            aged_reply=cut(_quoted(aged_answer), REASON_BYTES_MAX) if aged_messages else "",
+            aged_messages=harmed.waiting,
+            returned_messages=harmed.returned,
+            aged_reply=cut(_quoted(harmed.answer), REASON_BYTES_MAX) if harmed.messages else "",
+            destinations=self._destinations(),
             login_problem=cut(mail.accounts.logins.problem(), REASON_BYTES_MAX),
             stray_domains=[cut(domain, NAME_BYTES_MAX) for domain in self.stray_domains()[-DOMAINS_MAX:]],
             loop_percent=self.load.percent,
             workers=config.smtp.workers,
         )
+
+    async def forget_harm(self, _: NoArguments) -> NoArguments:
+        """Answer `FORGET_HARM`."""
+        self._delivery.route_records.forget_harm()
+        return NO_ARGUMENTS
 
     def probe_stores(self, now: float) -> None:
         """Ask the mail stores that are down again, every `PROBE_S`. Call it regularly: `report` measures nothing."""
@@ -267,6 +278,18 @@ class OwnCondition:
                 is_critical = cause != "account" or destination not in warnings
                 yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting, cause, is_critical)
 
+    def _destinations(self) -> list[DestinationMail]:
+        """Return the destinations with the most waiting or returned mail."""
+        records = self._delivery.route_records
+        now_ms = records.now_ms()
+        waiting = self._delivery.waiting.by_destination
+        returned = records.returned_mail.largest(now_ms)
+        found = [
+            _destination_mail(name, waiting.get(name, Tally()), returned.get(name, Tally()), now_ms)
+            for name in waiting | returned
+        ]
+        return sorted(found, key=lambda each: (-each.waiting - each.returned, each.name))[:TALLIES_MAX]
+
     def _erasure(self) -> ErasureReport | None:
         report = self._parts.erasure_report()
         if report == ErasureReport():
@@ -305,6 +328,18 @@ class OwnCondition:
         if destination.mx or destination.transport in (RouteKind.NONE, RouteKind.DISCARD):
             return None
         return "relay" if destination in self._delivery.routes.relays else "store"
+
+
+def _destination_mail(name: str, waiting: Tally, returned: Tally, now_ms: int) -> DestinationMail:
+    reply_count, reply = Tally.total((waiting, returned)).commonest()
+    return DestinationMail(
+        name=cut(name, NAME_BYTES_MAX),
+        waiting=waiting.count,
+        oldest_age_s=None if waiting.oldest_ms is None else max(0, now_ms - waiting.oldest_ms) // 1000,
+        returned=returned.count,
+        reply=abridged(reply, PROBLEM_BYTES_MAX),
+        reply_count=reply_count,
+    )
 
 
 def _trouble_cause(trouble: RouteTrouble) -> str:

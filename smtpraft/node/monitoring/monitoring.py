@@ -100,6 +100,7 @@ class Monitoring:
         self._node.serve(trace.WHERE, self._tracing.here)
         self._node.serve(charts.CHARTS, self._charts.own)
         self._node.serve(condition.CONDITION, self._condition.report)
+        self._node.serve(condition.FORGET_HARM, self._condition.forget_harm)
         self._node.serve(ACTIVITY, self.activity.own)
         self._is_started = True
         self._tasks.start(self._watch.run(), "observing-watch")

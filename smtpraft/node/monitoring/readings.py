@@ -66,6 +66,7 @@ class Readings:
             returned=returned,
             refused=sum(count for _, count in refused),
             refused_for_now=sum(count for code, count in refused if code < 500),
+            notifications=self._delivery.metrics.bounces_delivered,
         )
 
     def next_tries(self) -> dict[str, float]:

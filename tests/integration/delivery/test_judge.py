@@ -1,4 +1,4 @@
-"""The four rules of docs/failures.md, sentence by sentence. test_days.py and test_combinations.py combine them."""
+"""The five rules of docs/failures.md, sentence by sentence. test_days.py and test_combinations.py combine them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from smtpraft.admin.troubles.condition import DestinationMail
+from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from smtpraft.config import LimitSettings, RouteSettings
 from smtpraft.delivery.attempt import END_OF_DATA, MAIL, RCPT, Reply, answer_of
 from smtpraft.delivery.judge.replies import Words, words_of
@@ -14,6 +16,7 @@ from smtpraft.delivery.judge.troubles import REVIEW_ROUTES
 from smtpraft.delivery.routes import Routes
 from smtpraft.node.monitoring.condition import ROUTES_MAX
 from smtpraft.node.monitoring.last_deliveries import FILE_NAME, LastDeliveries
+from smtpraft.spool.types import RecipientState
 from tests.integration.delivery.office import ACCOUNT, STRANGER, TRUSTED, office_of
 from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK
 
@@ -170,14 +173,35 @@ async def test_strangers_neither_use_up_the_ten_returns_nor_renew_them(rig, tmp_
         assert len(office.failed()) == 15 + 10, "their mail waits while own mail does"
 
 
-@pytest.mark.parametrize(("dead", "good", "expected"), [(4, 0, "ok"), (5, 10, "warning"), (5, 11, "ok")])
-async def test_five_addresses_and_a_third_are_a_trouble_also_within_one_message(rig, tmp_path, dead, good, expected):
+async def kinds(office):
+    return [each.kind for each in (await office.status()).troubles]
+
+
+def send_to_all(office, names):
+    return office.rig.queue.put(SHOP, [f"{name}@far.example" for name in names], b"\r\nx\r\n", client_host=TRUSTED)
+
+
+@pytest.mark.parametrize(
+    ("messages", "dead", "good", "is_trouble"), [(4, 9, 0, False), (5, 1, 2, True), (5, 1, 3, False), (5, 2, 4, True)]
+)
+async def test_five_messages_and_a_third_of_the_recipients_are_a_trouble(
+    rig, tmp_path, messages, dead, good, is_trouble
+):
     async with office_of(rig, tmp_path, "mx") as office:
         office.refuse = for_dead("550 Your address is on a block list")
-        names = [f"to{number}" for number in range(dead)] + [f"good{number}" for number in range(good)]
-        rig.queue.put(SHOP, [f"{name}@far.example" for name in names], b"\r\nx\r\n", client_host=TRUSTED)
+        for message in range(messages):
+            send_to_all(office, [f"to{message}.{at}" for at in range(dead)] + [f"good{at}" for at in range(good)])
         await rig.queue.wait_empty()
-        assert await level(office) == expected
+        assert ("refusals" in await kinds(office)) == is_trouble
+
+
+async def test_one_refused_message_for_many_people_is_returned_at_once_and_no_trouble(rig, tmp_path):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = at_dot("552 5.7.0 No programs as attachments", SHOP)
+        refused = send_to_all(office, [f"colleague{number}" for number in range(8)])
+        await asyncio.sleep(1)
+        assert {each.state for each in rig.queue.ended[refused.id].recipients} == {RecipientState.FAILED}
+        assert await level(office) == "ok"
 
 
 async def test_one_address_counts_once_and_fast_jobs_count_as_deliveries(rig, tmp_path):
@@ -291,13 +315,117 @@ async def test_refused_addresses_count_from_ten_and_are_forgotten_after_a_day(ri
         assert await level(office) == "ok"
 
 
+async def test_five_stuck_messages_at_mx_are_a_trouble_after_a_restart_too(rig, tmp_path):
+    async with office_of(rig, tmp_path, "mx") as office:
+        office.refuse = at_dot("451 4.3.0 Not now")
+        await send(office, [SHOP] * 5)
+        await office.restart()
+        assert await level(office) == "ok", "the node has forgotten the failures of rule 3"
+        await asyncio.sleep(15 * 60)
+        assert (await office.status()).headline == "Mail does not reach other domains: 5 messages wait"
+
+
+async def send_among_good_mail(office, count, good=3, **fields):
+    """Send `count` messages that `for_dead` refuses. Good mail follows each, so that neither rule 3 nor 4 holds."""
+    for _ in range(count):
+        await send(office, [SHOP], **fields)
+        for _ in range(good):
+            office.send(SHOP, "good", "near.example")
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "client", "reply", "is_excused"),
+    [
+        ("store", STRANGER, "451 4.2.0 Cannot write the index", False),
+        ("store", STRANGER, "452 4.2.2 Over quota", True),
+        ("store", STRANGER, ODD, False),
+        ("plain", TRUSTED, ODD, False),
+        ("plain", TRUSTED, "550 5.4.1 Access denied", True),
+        ("plain", STRANGER, ODD, True),
+        ("mx", TRUSTED, "451 4.7.0 Too much mail", False),
+        ("mx", TRUSTED, "550 5.1.1 Who?", True),
+        ("mx", STRANGER, "451 4.7.0 Too much mail", True),
+    ],
+)
+async def test_five_messages_that_wait_an_hour_or_return_are_a_trouble_unless_excused(
+    rig, tmp_path, kind, client, reply, is_excused
+):
+    async with office_of(rig, tmp_path, kind) as office:
+        office.refuse = for_dead(reply)
+        await send_among_good_mail(office, 4, client=client)
+        await asyncio.sleep(HOUR_S)
+        assert await kinds(office) == []
+        await send_among_good_mail(office, 1, client=client)
+        await asyncio.sleep(HOUR_S)
+        assert await kinds(office) == ([] if is_excused else ["ageing"])
+
+
+@pytest.mark.parametrize(("has_taken_mail", "expected"), [(False, []), (True, ["ageing"])])
+async def test_a_domain_without_a_reply_is_excused_only_if_it_has_never_taken_mail(
+    rig, tmp_path, has_taken_mail, expected
+):
+    async with office_of(rig, tmp_path, "mx") as office:
+        await send(office, [SHOP] * has_taken_mail, domain="far.example")
+        office.refuse = for_dead(DISCONNECT)
+        await send_among_good_mail(office, 5, domain="far.example")
+        await asyncio.sleep(HOUR_S)
+        assert await kinds(office) == expected
+
+
+@pytest.mark.parametrize(("good", "expected"), [(100, ["ageing"]), (101, [])])
+async def test_harmed_mail_counts_only_if_it_is_a_hundredth_of_the_deliveries(rig, tmp_path, good, expected):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = for_dead(ODD)
+        rig.queue.commit([["good@far.example"]] * 5 * (good - 3))
+        await send_among_good_mail(office, 5)
+        assert await kinds(office) == expected
+
+
+@pytest.mark.parametrize("end", ["time", "flush", "route"])
+async def test_returned_mail_counts_for_twelve_hours_or_until_a_repair(rig, tmp_path, end):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = for_dead(ODD)
+        await send_among_good_mail(office, 5)
+        await asyncio.sleep(12 * HOUR_S - 60)
+        (trouble,) = (await office.status()).troubles
+        assert trouble.title == "Mail does not arrive: 5 messages were returned in the last 12 hours"
+        assert trouble.details == [f"The most frequent reply: {ODD}"]
+        if end == "time":
+            await asyncio.sleep(60)
+        elif end == "flush":
+            await office.own.forget_harm(NO_ARGUMENTS)
+        else:
+            route_to(office, [RouteSettings("*", office.sink.url, send_as="relay@lan.example")])
+        assert await level(office) == "ok"
+
+
+async def test_the_destinations_count_each_message_once_and_also_what_no_rule_counts(rig, tmp_path):
+    replies = {"full": "452 4.2.2 Over quota", "gone": "550 5.1.1 Who?"}
+    async with office_of(rig, tmp_path, "mx", expire_s=HOUR_S) as office:
+        office.refuse = lambda stage, _, to: replies.get(to[:4], OK) if stage == "rcpt" else OK
+        office.send(SHOP, "full", "expired.example")
+        await asyncio.sleep(HOUR_S + 1)
+        send_to_all(office, ["full1", "full2", "gone1", "gone2"])
+        office.send(SHOP, "gone", "far.example")
+        office.send("", "full", "forged.example")
+        rig.queue.put(SHOP, ["full@held.example"], b"x", held=True)
+        await asyncio.sleep(60)
+        await office.delivery.waiting.scan()
+        assert (await office.own.report(NO_ARGUMENTS)).destinations == [
+            DestinationMail("mx:far.example", 1, 60, 2, replies["gone"], 2),
+            DestinationMail("mx:expired.example", 0, None, 1, replies["full"], 1),
+            DestinationMail("mx:forged.example", 1, 60, 0, replies["full"], 1),
+        ]
+
+
 async def test_greylisting_is_a_trouble_only_after_an_hour(rig, tmp_path):
     async with office_of(rig, tmp_path, "plain") as office:
         office.refuse = at_dot("450 4.2.0 Greylisted")
         await send(office, [SHOP] * 5, 600)
         assert await level(office) == "ok"
         await asyncio.sleep(HOUR_S)
-        assert (await office.status()).headline.startswith("The queue ages")
+        assert (await office.status()).headline.startswith("Mail does not arrive: 5 messages have waited")
 
 
 async def test_mail_without_a_route_is_a_trouble_at_once(rig, tmp_path):
@@ -323,10 +451,11 @@ async def test_many_failing_routes_are_reviewed_in_steps_and_all_are_counted(rig
     async with office_of(rig, tmp_path, "plain") as office:
         codes = [451] * 2 * ROUTES_MAX + [554] * refusing
         route_to(office, [RouteSettings(f"d{at}.example", f"smtp://h{at}.example") for at in range(len(codes))])
-        info = rig.queue.put(SHOP, [f"u{at}@d0.example" for at in range(5)], b"x", client_host=TRUSTED, held=True)
+        infos = [rig.queue.put(SHOP, [f"u{at}@d0.example"], b"x", client_host=TRUSTED, held=True) for at in range(5)]
         for route, code in zip(office.delivery.routes.destinations, codes, strict=True):
-            answered = [(each, answer_of(Reply(code, "No"), END_OF_DATA)) for each in info.recipients]
-            office.delivery.deferrals.concluded(route, info, answered, rig.queue.now_ms())
+            for info in infos:
+                answered = [(info.recipients[0], answer_of(Reply(code, "No"), END_OF_DATA))]
+                office.delivery.deferrals.concluded(route, info, answered, rig.queue.now_ms())
         for reviewed in range(REVIEW_ROUTES, len(codes), REVIEW_ROUTES):
             assert len(office.delivery.troubles.review()) == reviewed
         routes = office.own.failing_routes()

@@ -242,6 +242,16 @@ def test_the_aged_mail_of_all_nodes_adds_up(count: int, details: list[list[str]]
     assert [each.details for each in found.troubles] == details
 
 
+def test_waiting_and_returned_mail_add_up_and_the_remedy_names_both() -> None:
+    conditions = {"a": NodeCondition(aged_messages=1), "b": NodeCondition(returned_messages=4, aged_reply="554 no")}
+    (trouble,) = judge(ClusterFacts(now=0, voters=["a", "b"], has_quorum=True, conditions=conditions)).troubles
+    assert (trouble.kind, trouble.details) == ("ageing", ["The most frequent reply: 554 no"])
+    assert trouble.title == (
+        "Mail does not arrive: 1 message has waited for over an hour, and 4 messages were returned in the last 12 hours"
+    )
+    assert "`smtpraft queue list` and `smtpraft trace --state returned`" in trouble.remedy
+
+
 def test_a_filter_has_failed_until_a_window_passes_without_a_failure() -> None:
     failures = FilterFailures()
     failures.observe({("f", "mail", "fail"): 1, ("g", "data", "refuse"): 9}, 0)

@@ -36,3 +36,20 @@ def test_a_node_without_figures_keeps_its_own_headline() -> None:
     health = {"node_id": "b", "headline": "Healthy: mail is accepted", "troubles": []}
     said = status._trouble_lines([("here:1", ASKED)], [(ASKED, {"health": health})])
     assert list(said) == ["smtpraft: Healthy: mail is accepted"]
+
+
+def test_the_destinations_are_a_table_in_which_a_reply_stays_one_line_of_text() -> None:
+    destinations = [
+        {"name": "mx:a.example", "waiting": 12, "oldest_age_s": 7300, "returned": 0, "reply": "451 \x1b[2J\nsmtpraft:"},
+        {"name": "mx:b.example", "waiting": 0, "oldest_age_s": None, "returned": 3, "reply": ""},
+    ]
+    assert status._destination_lines({"health": {"destinations": destinations}}) == [
+        "DESTINATION   WAITING  OLDEST  RETURNED IN 12 H  COMMONEST REPLY",
+        r"mx:a.example  12       2 h     0                 451 \x1b[2J\nsmtpraft:",
+        "mx:b.example  0        -       3                 -",
+    ]
+
+
+def test_without_destinations_there_is_no_table() -> None:
+    for overview in ({}, {"health": {"troubles": []}}, {"health": {"destinations": []}}):
+        assert status._destination_lines(overview) == []
