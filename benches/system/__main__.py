@@ -37,7 +37,7 @@ ALL: Final = {
 }
 _REAL_MAIL: Final = (
     *(tables.beside_postfix, tables.headlines, tables.keyed, tables.modelled, tables.by_cores, tables.model_check),
-    *(tables.against_before, tables.cpu_against_before),
+    *(tables.against_before, tables.cpu_against_before, tables.cpu_beside_control),
 )
 
 
@@ -70,7 +70,7 @@ def _measure(arguments: argparse.Namespace) -> kept.Figures:
     real_rows = [row for row in ROWS if "real" in names or f"real.{row}" in names]
     names = ["real" if name.startswith("real.") and name[5:] in ROWS else name for name in names]
     compared = {
-        "real": partial(realmail.measure, rows=real_rows, against=arguments.against),
+        "real": partial(realmail.measure, rows=real_rows, against=arguments.against, control=arguments.control),
         "sizes": partial(builds.measure, against=arguments.against),
         "writes": partial(builds.measure_writes, against=arguments.against),
     }
@@ -108,6 +108,9 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--against", metavar="PROGRAM", help="real, sizes and writes also run on this smtpraft, in turn"
     )
+    parser.add_argument(
+        "--control", action="store_true", help="real runs a second cluster of --against, in place of Postfix"
+    )
     parser.add_argument("--rounds", type=int, default=5, help="rounds per comparison (default: 5)")
     parser.add_argument("--quick", action="store_true", help="a smoke test; the figures are not judged")
     parser.add_argument(
@@ -120,6 +123,8 @@ def _arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if arguments.rounds < 1:
         parser.error("--rounds: at least 1")
+    if arguments.control and not arguments.against:
+        parser.error("--control needs --against")
     if arguments.against:
         if (program := shutil.which(arguments.against)) is None:
             parser.error(f"--against: {arguments.against} is not an executable")

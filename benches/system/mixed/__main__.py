@@ -29,6 +29,7 @@ from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
 
 SCALE_MAX: Final = 100
 _FACTS: Final = ("when", "cpus", "memory", "smtpraft", "Postfix")
+_OTHER_BUILD: Final = tuple(tables.BEFORE.values())
 _NO_LIMIT: Final = "the nodes' memory was not limited: that needs control groups of version 1"
 
 
@@ -43,7 +44,7 @@ def main() -> int:
     except CommandError as error:
         print("\n".join(error.lines), file=sys.stderr)
         return int(error.status)
-    for table in (tables.waits, tables.costs, tables.ratios):
+    for table in (tables.waits, tables.urgent_waits, tables.costs, tables.ratios):
         columns, lines = table(figures)
         if lines:
             print_rows(columns, lines, "simple")
@@ -57,16 +58,18 @@ def main() -> int:
 
 def write(page: Path, figures: kept.Figures) -> None:
     """Put the tables into the manual and both READMEs. They leave out the other build."""
-    ours = {name: values for name, values in figures.values.items() if not name.startswith("before.")}
+    ours = {name: values for name, values in figures.values.items() if name.split(".")[0] not in _OTHER_BUILD}
     figures = replace(figures, values=ours)
     if headlines := document.markdown(tables.headlines(figures)):
         document.fill(page, "mixed", headlines)
+    if urgent := document.markdown(tables.urgent_headlines(figures)):
+        document.fill(page, "urgent", urgent)
     if tables.speed_rows(figures):
         document.write_speed(page, mixed=figures)
     facts = "".join(f"- {name}: {value}\n" for name, value in figures.facts.items() if name in _FACTS)
     facts += "".join(f"- **{warning}**\n" for warning in dict.fromkeys(figures.warnings))
-    details = [document.markdown(table(figures)) for table in (tables.waits, tables.costs)]
-    document.fill(page, "mixed-details", "\n".join([*details, facts]))
+    details = [document.markdown(table(figures)) for table in (tables.waits, tables.urgent_waits, tables.costs)]
+    document.fill(page, "mixed-details", "\n".join([*filter(None, details), facts]))
 
 
 def _measure(arguments: argparse.Namespace, plan: BenchPlan) -> None:
@@ -96,8 +99,8 @@ def _run_once(arguments: argparse.Namespace, plan: BenchPlan, load: str, system:
     if arguments.logs:
         options.append(f"--logs={arguments.logs.absolute() / load / system}")
     if system != "postfix":
-        options.append(f"--program={arguments.against if system == 'before' else THIS_BUILD}")
-    if system == "workers":
+        options.append(f"--program={arguments.against if system in _OTHER_BUILD else THIS_BUILD}")
+    if system in ("workers", "before-workers"):
         options.append(f"--workers={tables.WORKERS}")
     with ExitStack() as stack:
         if memory_mb := _memory_mb(arguments, load, system):
@@ -115,7 +118,7 @@ def _memory_mb(arguments: argparse.Namespace, load: str, system: str) -> int:
         return 0
     if arguments.memory_mb is not None:
         return int(arguments.memory_mb)
-    return 0 if system == "before" else LOADS[load].memory_mb
+    return 0 if system in _OTHER_BUILD else LOADS[load].memory_mb
 
 
 def _arguments() -> argparse.Namespace:
@@ -123,10 +126,15 @@ def _arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--loads", type=partial(_names, LOADS), default=list(LOADS), help=f"of {','.join(LOADS)} (default: all)")
     add("--systems", type=partial(_names, tables.SYSTEMS), help=f"of {','.join(tables.SYSTEMS)} (default: all)")
-    add("--against", metavar="PROGRAM", type=_program, help="another smtpraft, as the system `before`")
+    add(
+        "--against",
+        metavar="PROGRAM",
+        type=_program,
+        help="another smtpraft, for the systems `before` and `before-workers`",
+    )
     add("--limit-s", type=int, default=300, help="the time limit of each run (default: 300)")
     add("--rounds", type=int, default=1, help="runs of each load on each system (default: 1)")
-    add("--memory-mb", type=int, help="each node's memory; 0: no limit (default: 512 for this build's newsletters)")
+    add("--memory-mb", type=int, help="each node's memory; 0: no limit (default: 512 for some loads)")
     add("--scale", type=float, default=1.0, help="multiplies the number of each load's recipients")
     add("--tls", action="store_true", help="the load's servers offer STARTTLS")
     add("--quick", action="store_true", help="a smoke test: the other mail ends with the load, however short that is")
@@ -135,9 +143,10 @@ def _arguments() -> argparse.Namespace:
     add("--read", type=Path, metavar="FILE", help="read figures instead of measuring")
     add("--write", type=Path, metavar="PAGE", help="update the tables of this page and of the READMEs")
     arguments = parser.parse_args()
-    arguments.systems = arguments.systems or [name for name in tables.SYSTEMS if name != "before" or arguments.against]
-    if "before" in arguments.systems and not arguments.against:
-        parser.error("--systems: before needs --against")
+    possible = [name for name in tables.SYSTEMS if name not in _OTHER_BUILD or arguments.against]
+    arguments.systems = arguments.systems or possible
+    if impossible := [name for name in arguments.systems if name not in possible]:
+        parser.error(f"--systems: {impossible[0]} needs --against")
     ranges = {"rounds": 1, "limit_s": math.ceil(one_run.LAST_S) + 1, "memory_mb": 0}
     for name, least in ranges.items():
         if (value := getattr(arguments, name)) is not None and value < least:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -15,6 +16,9 @@ from benches.system.realmail.network import SMTP_PORT
 from benches.system.realmail.receiver import Arrival, ReceivingSession
 
 LATE_GREETING_S: Final = 6.0  # postscreen's default
+SCAN_S: Final = 20.0
+SEGMENT_BYTES: Final = 1460  # as on Ethernet
+WINDOW_BYTES: Final = 64 * 1024
 
 
 class Behaviour(Enum):
@@ -26,10 +30,19 @@ class Behaviour(Enum):
     """Each round trip takes 50 to 300 ms."""
     LATE = auto()
     """It is slow, and greets only after `LATE_GREETING_S`."""
+    SCANNING = auto()
+    """It answers the final dot after `SCAN_S`."""
+    NARROW = auto()
+    """It reads 1 MB a second on each connection."""
+    CRAWLING = auto()
+    """It reads 40 KB a second on each connection."""
     SILENT = auto()
     """It accepts connections, and never greets."""
     DEAD = auto()
     """Requests for a connection get no answer."""
+
+
+_BYTES_PER_S: Final = {Behaviour.NARROW: 1_000_000, Behaviour.CRAWLING: 40_000}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +61,11 @@ class Domain:
         return f"127.3.{self.number // 250}.{self.number % 250 + 1}"
 
     @property
+    def trip_s(self) -> float:
+        """The time of a round trip, if the server is slow or late."""
+        return 0.05 + self.number % 251 / 1000
+
+    @property
     def takes_mail(self) -> bool:
         return self.behaviour not in (Behaviour.SILENT, Behaviour.DEAD)
 
@@ -62,15 +80,77 @@ async def listen(domains: Iterable[Domain], offers_tls: bool, arrivals: list[Arr
             case Behaviour.FAST:
                 await loop.create_server(partial(ReceivingSession, arrivals, tls), *address)
             case Behaviour.SLOW | Behaviour.LATE:
-                trip_s = 0.05 + domain.number % 251 / 1000
+                trip_s = domain.trip_s
                 greeting_s = LATE_GREETING_S if domain.behaviour is Behaviour.LATE else 2 * trip_s
                 await loop.create_server(partial(SlowSession, arrivals, tls, greeting_s, trip_s), *address)
+            case Behaviour.SCANNING:
+                await loop.create_server(partial(ScanningSession, arrivals, tls), *address)
+            case Behaviour.NARROW | Behaviour.CRAWLING:
+                session = partial(NarrowSession, arrivals, tls, _BYTES_PER_S[domain.behaviour])
+                await loop.create_server(session, sock=_narrow_listener(address))
             case Behaviour.SILENT:
                 await loop.create_server(asyncio.Protocol, *address)
             case Behaviour.DEAD:
                 # One connection that is never accepted fills the backlog. Linux then drops every further SYN.
                 socket.create_server(address, backlog=0).detach()
                 socket.create_connection(address).detach()
+
+
+def _narrow_listener(address: tuple[str, int]) -> socket.socket:
+    """With the loopback's own segments of 64 KiB, the sockets would swallow megabytes before the server reads them."""
+    listener = socket.socket()
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW_BYTES)
+    listener.bind(address)
+    return listener
+
+
+class NarrowSession(ReceivingSession):
+    """Reads a message's content at `bytes_per_s`."""
+
+    def __init__(self, arrivals: list[Arrival], tls: ssl.SSLContext | None, bytes_per_s: int) -> None:
+        super().__init__(arrivals, tls)
+        self._bytes_per_s = bytes_per_s
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def data_received(self, data: bytes) -> None:
+        was_in_data = self._in_data
+        super().data_received(data)
+        if was_in_data and self._in_data:
+            self._transport.pause_reading()
+            self._timer = self._loop.call_later(len(data) / self._bytes_per_s, self._transport.resume_reading)
+
+
+class ScanningSession(ReceivingSession):
+    """Answers each final dot after `SCAN_S`. Only then has the message arrived, even if the client has left."""
+
+    def __init__(self, arrivals: list[Arrival], tls: ssl.SSLContext | None) -> None:
+        self._scanned: list[Arrival] = []
+        super().__init__(self._scanned, tls)
+        self._accepted = arrivals
+
+    def data_received(self, data: bytes) -> None:
+        if self._scanned:
+            self._buffer += data  # commands that follow the dot wait for its reply
+        else:
+            super().data_received(data)
+
+    def _take_content(self, replies: list[bytes]) -> bool:
+        if super()._take_content(replies):
+            asyncio.get_running_loop().call_later(SCAN_S, self._accept, replies.pop())
+        return False
+
+    def _accept(self, reply: bytes) -> None:
+        self._accepted += [arrival._replace(at=time.monotonic()) for arrival in self._scanned]
+        self._scanned.clear()
+        if not self._transport.is_closing():
+            self._transport.write(reply)
+            super().data_received(b"")
 
 
 class SlowSession(ReceivingSession):

@@ -7,14 +7,17 @@ import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from typing import Final
 
 from benches.system.mixed.internet import Behaviour, Domain
+from benches.system.mixed.tally import UrgentMail
 from benches.system.realmail.network import LOCAL_DOMAIN
 from benches.system.realmail.workloads import Letter, header
 
 BULK_USER: Final = f"news@{LOCAL_DOMAIN}"
+URGENT_SENDER: Final = f"accounts@{LOCAL_DOMAIN}"
+"""The envelope sender of that login's urgent mail."""
 BATCH_RECIPIENTS: Final = 1000  # the default limit of both systems
 NEWSLETTER_DOMAINS: Final = 3000
 LIST_PROVIDERS: Final = 20
@@ -22,7 +25,7 @@ LIST_PROVIDERS: Final = 20
 
 @dataclass(frozen=True)
 class Load:
-    """One text for many recipients."""
+    """Messages of one size, from one login."""
 
     label: str
     size_bytes: int
@@ -31,18 +34,24 @@ class Load:
     """Returns the domain of each of so many recipients."""
     memory_mb: int = 0
     """The memory of each node of this build; 0 for no limit."""
+    batch_recipients: int = BATCH_RECIPIENTS
+    """The number of recipients of each message."""
+    relay: Domain | None = None
+    """If given, its server takes all outgoing mail, in place of the domains' own servers."""
+    urgent: tuple[UrgentMail, ...] = ()
+    """What the same login sends meanwhile."""
 
     def domains(self, scale: float = 1.0) -> list[Domain]:
         """Return the domain of each recipient. `scale` multiplies the number of recipients."""
         return self.spread(math.ceil(self.recipients * scale))
 
 
-def batches(domains: Sequence[Domain], size_bytes: int) -> list[Letter]:
+def batches(domains: Sequence[Domain], size_bytes: int, batch_recipients: int = BATCH_RECIPIENTS) -> list[Letter]:
     """Return the messages, numbered from 0, for one recipient at each of `domains`."""
     recipients = tuple(f"reader{place}@{domain.name}" for place, domain in enumerate(domains))
     found = []
-    for number, first in enumerate(range(0, len(recipients), BATCH_RECIPIENTS)):
-        batch = recipients[first : first + BATCH_RECIPIENTS]
+    for number, first in enumerate(range(0, len(recipients), batch_recipients)):
+        batch = recipients[first : first + batch_recipients]
         found.append(Letter(number, BULK_USER, batch, header(number, BULK_USER, (BULK_USER,)), body(size_bytes)))
     return found
 
@@ -81,12 +90,60 @@ def _list(count: int) -> list[Domain]:
     return domains
 
 
-_NEWSLETTER: Final = Load("200 KB for 20,000 recipients at 3,000 domains", 200_000, 20_000, _newsletter, memory_mb=512)
+def _alike(behaviour: Behaviour, count: int) -> list[Domain]:
+    return [Domain(number, behaviour) for number in range(count)]
+
+
+_NEWSLETTER: Final = Load(
+    "200 KB for 20,000 recipients at 3,000 domains",
+    200_000,
+    20_000,
+    _newsletter,
+    memory_mb=512,
+    urgent=(UrgentMail.RESET, UrgentMail.READER_RESET),
+)
+_SCANNED: Final = Load(
+    "24 messages of 12 MB for servers that scan for 20 s",
+    12_000_000,
+    24,
+    partial(_alike, Behaviour.SCANNING),
+    batch_recipients=1,
+    urgent=(UrgentMail.INVOICE,),
+)
 
 LOADS: Final = {
     "newsletter": _NEWSLETTER,
     "circular": Load("5 MB for 100 domains", 5_000_000, 100, _circular),
     "dead": Load("18 MB for four dead domains and a sound one", 18_000_000, 5, _dead),
     "list": Load("10 KB for 25,000 recipients, with a silent server in each batch", 10_000, 25_000, _list),
-    "newsletter-x10": replace(_NEWSLETTER, label="200 KB for 200,000 recipients at 3,000 domains", recipients=200_000),
+    "scanned": _SCANNED,
+    "narrow": replace(
+        _SCANNED, label="24 messages of 12 MB for servers that read 1 MB/s", spread=partial(_alike, Behaviour.NARROW)
+    ),
+    "narrow-relay": Load(
+        "20 messages of 11 MB through a relay that reads 1 MB/s on each connection",
+        11_000_000,
+        20,
+        partial(_alike, Behaviour.FAST),
+        batch_recipients=1,
+        relay=Domain(0, Behaviour.NARROW),
+        urgent=(UrgentMail.NOTE,),
+    ),
+    "newsletter-relay": replace(
+        _NEWSLETTER,
+        label="the newsletter through one relay",
+        relay=Domain(50, Behaviour.SLOW),  # its number gives it round trips of 100 ms
+        urgent=(UrgentMail.RESET,),
+    ),
+    "texts": Load(
+        "1,000 messages of 2 MB for servers that read 40 KB/s",
+        2_000_000,
+        1000,
+        partial(_alike, Behaviour.CRAWLING),
+        memory_mb=512,
+        batch_recipients=1,
+    ),
+    "newsletter-x10": replace(
+        _NEWSLETTER, label="200 KB for 200,000 recipients at 3,000 domains", recipients=200_000, urgent=()
+    ),
 }

@@ -1,10 +1,12 @@
 """Stands in for each server's machine: limits and watches its memory, and restarts a node that has ended.
 
 A limit needs control groups of version 1. The groups are made below this process's own. A megabyte is 2**20 bytes.
+Version 1 counts socket buffers apart from other memory, so each sample takes them off the limit for the rest.
 """
 
 from __future__ import annotations
 
+import errno
 import re
 import tempfile
 from collections.abc import Callable, Iterator
@@ -43,25 +45,39 @@ class Machines:
         self._groups: list[Path] = []
         self._limit_mb = 0
         self._restarts = 0
+        self._overruns = 0
 
     def limit(self, parent: Path, memory_mb: int) -> None:
-        """Give each node, with its children and its page cache, `memory_mb` and no swap. Call it before they start."""
+        """Give each node, before it starts, `memory_mb` for its processes, page cache and sockets, and no swap."""
         assert isinstance(self._system, Nodes)
         self._limit_mb = memory_mb
         for node in self._system.nodes:
             group = parent / node.id
             group.mkdir()
             (group / "memory.limit_in_bytes").write_text(str(memory_mb << 20))
+            (group / "memory.kmem.tcp.limit_in_bytes").write_text(str(memory_mb << 20))  # this starts their count
             (group / "memory.swappiness").write_text("0")
             node.launcher = ("sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs"))
             self._groups.append(group)
 
     def sample(self) -> None:
-        """Update the peaks."""
+        """Update the peaks and the limits."""
+        for group in self._groups:
+            self._take_off_sockets(group)
         for roots in self._system.machines():
             self.main_mb = max(self.main_mb, _status_mb(roots[0], "VmHWM"))
             anonymous_mb = sum(_status_mb(pid, "RssAnon") for root in roots for pid in process_tree(root))
             self.machine_mb = max(self.machine_mb, anonymous_mb)
+
+    def _take_off_sockets(self, group: Path) -> None:
+        """Count an overrun if the kernel refuses the new limit, because it cannot free enough of the group's memory."""
+        left_bytes = (self._limit_mb << 20) - int((group / "memory.kmem.tcp.usage_in_bytes").read_text())
+        try:
+            (group / "memory.limit_in_bytes").write_text(str(max(0, left_bytes)))
+        except OSError as error:
+            if error.errno != errno.EBUSY:
+                raise
+            self._overruns += 1
 
     def restart_ended(self) -> None:
         """Start each node again that has ended, as a service manager would."""
@@ -81,6 +97,9 @@ class Machines:
         if self._groups:
             found["limit_mb"] = self._limit_mb
             found["kills"] = sum(_field(group / "memory.oom_control", "oom_kill") for group in self._groups)
+            found["overruns"] = self._overruns
+            peaks = [(group / "memory.kmem.tcp.max_usage_in_bytes").read_text() for group in self._groups]
+            found["sockets_mb"] = max(map(int, peaks)) / (1 << 20)
         return found
 
 

@@ -19,15 +19,16 @@ import uvloop
 
 from benches.system.builds import Measured
 from benches.system.mixed import internet
-from benches.system.mixed.loads import LOADS, batches
+from benches.system.mixed.internet import Domain
+from benches.system.mixed.loads import BULK_USER, LOADS, URGENT_SENDER, Load, batches, body
 from benches.system.mixed.machines import Machines
-from benches.system.mixed.tally import OtherMail, Tally
+from benches.system.mixed.tally import Tally
 from benches.system.mixed.traffic import USERS, Traffic
 from benches.system.realmail import network
 from benches.system.realmail.receiver import Receiver
 from benches.system.realmail.rounds import run_inside
-from benches.system.realmail.systems import MailSystem, Nodes, PostfixWithHelpers
-from benches.system.realmail.workloads import Filters, Letter
+from benches.system.realmail.systems import MailSystem, Nodes, PostfixWithHelpers, with_relay
+from benches.system.realmail.workloads import Filters
 from benches.system.tlsload import tls_group
 from smtpraft.tools.bench.cluster import metric
 from smtpraft.tools.bench.processes import tree_seconds
@@ -37,6 +38,7 @@ OTHER_MIN_S: Final = 10.0  # dead and silent servers still tie up the system whe
 LAST_S: Final = 3.0  # no other mail is sent so shortly before the time limit: it could not be called late
 POLL_S: Final = 1.0
 PROGRESS_POLLS: Final = 5
+_WARM_UP_POLL_S: Final = 0.05
 _WARM_UP_NUMBER: Final = 1_000_390  # beyond the numbers of the run, and not at its first domains
 
 
@@ -45,6 +47,7 @@ class Run:
     """A started system, with the servers that it delivers to."""
 
     plan: BenchPlan
+    system: MailSystem
     machines: Machines
     hosts: Sequence[str]
     """The first one gets the load."""
@@ -63,15 +66,22 @@ class Run:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(network.START_TIMEOUT_S):
                 await traffic.send_other(_WARM_UP_NUMBER, lambda turn: turn < len(self.hosts))
-            self.other_servers.wait_arrived(len(self.hosts) * len(OtherMail))
-        tally.add(self.other_servers.take())
+                while tally.awaited_count:
+                    await asyncio.sleep(_WARM_UP_POLL_S)
+                    await self._collect(tally)
         if tally.awaited_count:
             raise BenchFailed("the other mail does not arrive, even without a load")
 
-    async def measure(self, load: Sequence[Letter], deliverable_count: int, limit_s: float) -> Measured:
-        """Send the load and the other mail, until both have arrived or `limit_s` is over."""
+    async def measure(self, load: Load, domains: Sequence[Domain], limit_s: float) -> Measured:
+        """Send the load to `domains`, and the other and the urgent mail, until all has arrived or `limit_s` is over.
+
+        Raises:
+            BenchFailed: a message was wrong, or the system kept mail that had arrived.
+        """
+        letters = batches(domains, load.size_bytes, load.batch_recipients)
+        deliverable_count = sum((load.relay or each).takes_mail for each in domains)
         began_at = time.monotonic()
-        tally = Tally(load, deliverable_count, began_at)
+        tally = Tally(letters, deliverable_count, began_at)
         traffic = Traffic(self.hosts, tally, self.plan.progress)
 
         def goes_on(turn: int) -> bool:
@@ -80,21 +90,28 @@ class Run:
             return turn == 0 or (is_loaded and spent_s < limit_s - LAST_S)
 
         async with asyncio.TaskGroup() as tasks:
-            bulk = tasks.create_task(traffic.send_load(load), name="load")
-            other = tasks.create_task(traffic.send_other(len(load), goes_on), name="other-mail")
+            bulk = tasks.create_task(traffic.send_load(letters), name="load")
+            other = tasks.create_task(traffic.send_other(len(letters), goes_on), name="other-mail")
+            urgent = tasks.create_task(traffic.send_urgent(load.urgent, domains, goes_on), name="urgent-mail")
             for poll in range(1, round(limit_s / POLL_S) + 1):
                 await asyncio.sleep(began_at + poll * POLL_S - time.monotonic())
                 await asyncio.to_thread(self.machines.sample)
                 self.machines.restart_ended()
-                for servers in (self.load_servers, self.other_servers):
-                    tally.add(await asyncio.to_thread(servers.take))
-                if other.done() and tally.arrived_percent == 100 and not tally.awaited_count:
+                await self._collect(tally)
+                if other.done() and urgent.done() and tally.arrived_percent == 100 and not tally.awaited_count:
+                    if deliverable_count == len(domains):  # a duplicate may follow until the queue is empty
+                        await asyncio.to_thread(self.system.wait_delivered)
+                        await self._collect(tally)
                     break
                 if poll % PROGRESS_POLLS == 0:
                     self._show(tally, poll * POLL_S)
-            bulk.cancel()
-            other.cancel()
+            for task in (bulk, other, urgent):
+                task.cancel()
         return tally.figures(time.monotonic()) | self.machines.figures()
+
+    async def _collect(self, tally: Tally) -> None:
+        for servers in (self.load_servers, self.other_servers):
+            tally.add(await asyncio.to_thread(servers.take))
 
     def _show(self, tally: Tally, spent_s: float) -> None:
         self.plan.progress(
@@ -109,20 +126,24 @@ def _run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
     domains = load.domains(arguments.scale)
     keys = network.set_up(plan.directory, network.EXCHANGERS | {each.name: each.address for each in set(domains)})
     other_servers = Receiver(keys.certificate)
-    load_servers = Receiver(keys.certificate, partial(internet.listen, set(domains), arguments.tls))
-    system = _system(arguments, plan.directory / "system", keys)
+    load_servers = Receiver(
+        keys.certificate, partial(internet.listen, [load.relay] if load.relay else set(domains), arguments.tls)
+    )
+    system = _system(arguments, plan.directory / "system", keys, load.relay)
     system.users = USERS
     machines = Machines(system, plan.progress)
     if arguments.group:
         machines.limit(arguments.group, arguments.memory_mb)
-    letters = batches(domains, load.size_bytes)
+    body(load.size_bytes)  # it is cached, and made before the clock starts
     gc.freeze()  # a full collection would delay the clients
     try:
         system.begin()
-        run = Run(plan, machines, system.hosts_from_leader(), other_servers, load_servers)
+        if isinstance(system, Nodes):
+            system.grant(BULK_USER, URGENT_SENDER)
+        run = Run(plan, system, machines, system.hosts_from_leader(), other_servers, load_servers)
         uvloop.run(run.warm_up())
         before = _counters(system)
-        found = uvloop.run(run.measure(letters, sum(each.takes_mail for each in domains), arguments.limit_s))
+        found = uvloop.run(run.measure(load, domains, arguments.limit_s))
         after = _counters(system)
     finally:
         if arguments.logs:
@@ -135,11 +156,11 @@ def _run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
         plan.figures.add(quantity, value)
 
 
-def _system(arguments: argparse.Namespace, directory: Path, keys: network.Keys) -> MailSystem:
+def _system(arguments: argparse.Namespace, directory: Path, keys: network.Keys, relay: Domain | None) -> MailSystem:
     if arguments.program is None:
-        return PostfixWithHelpers(directory, keys, Filters.NONE)
+        return PostfixWithHelpers(directory, keys, Filters.NONE, f"relayhost = [{relay.address}]\n" if relay else "")
     nodes = partial(Nodes, workers=arguments.workers, filters=Filters.NONE, tls_group=tls_group(), pauses=False)
-    return nodes("smtpraft", arguments.program, directory, keys, 0)
+    return nodes("smtpraft", arguments.program, directory, keys, 0, more=with_relay(relay.address) if relay else None)
 
 
 def _counters(system: MailSystem) -> Measured:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum, auto
 
 from benches.system.builds import Measured
@@ -24,6 +24,22 @@ class OtherMail(StrEnum):
     """From another login, for a domain outside the load."""
 
 
+class UrgentMail(StrEnum):
+    """The kinds of mail that the load's own login sends meanwhile, under another envelope sender."""
+
+    INVOICE = auto()
+    """300 KB for a domain outside the load."""
+    NOTE = auto()
+    """2 KB for a domain outside the load."""
+    RESET = auto()
+    """A password reset of 2 KB for a domain outside the load."""
+    READER_RESET = auto()
+    """The same for a domain of the load."""
+
+
+Kind = OtherMail | UrgentMail
+
+
 class Tally:
     """The account of one run."""
 
@@ -38,8 +54,8 @@ class Tally:
         self._last_arrival_at = began_at
         self._letters = {letter.number: letter for letter in load}
         self._copies = {(letter.number, recipient): 0 for letter in load for recipient in letter.recipients}
-        self._awaited: dict[int, tuple[OtherMail, float]] = {}
-        self._waits_s: list[tuple[OtherMail, float]] = []
+        self._awaited: dict[int, tuple[Kind, float]] = {}
+        self._waits_s: list[tuple[Kind, float]] = []
 
     @property
     def arrived_percent(self) -> float:
@@ -48,11 +64,11 @@ class Tally:
 
     @property
     def awaited_count(self) -> int:
-        """The number of other messages that have not arrived."""
+        """The number of other and urgent messages that have not arrived."""
         return len(self._awaited)
 
-    def expect(self, letter: Letter, kind: OtherMail, due_at: float) -> None:
-        """Start the clock of a message of the other mail."""
+    def expect(self, letter: Letter, kind: Kind, due_at: float) -> None:
+        """Start the clock of a message of the other or the urgent mail."""
         (recipient,) = letter.recipients
         self._letters[letter.number] = letter
         self._copies[letter.number, recipient] = 0
@@ -79,10 +95,10 @@ class Tally:
                 self._arrived_count += 1
                 self._last_arrival_at = max(self._last_arrival_at, arrival.at)
 
-    def waits_s(self, now: float, only: OtherMail | None = None) -> list[float]:
-        """Return the other mail's times to arrival, ascending. A message that has not arrived counts until `now`."""
+    def waits_s(self, now: float, kinds: Collection[Kind] = tuple(OtherMail)) -> list[float]:
+        """Return the times to arrival of `kinds`, ascending. A message that has not arrived counts until `now`."""
         waits_s = self._waits_s + [(kind, now - due_at) for kind, due_at in self._awaited.values()]
-        return sorted(wait_s for kind, wait_s in waits_s if only in (None, kind))
+        return sorted(wait_s for kind, wait_s in waits_s if kind in kinds)
 
     def figures(self, now: float) -> Measured:
         """Return the figures of a run that ends `now`. Unless the load has arrived, `load_s` counts until then."""
@@ -92,11 +108,26 @@ class Tally:
             "p50_s": percentile(waits_s, 50),
             "p99_s": percentile(waits_s, 99),
             "max_s": waits_s[-1],
-            **{f"{kind}_p99_s": percentile(self.waits_s(now, kind), 99) for kind in OtherMail},
+            **{f"{kind}_p99_s": percentile(self.waits_s(now, [kind]), 99) for kind in OtherMail},
             "other_sent": len(waits_s),
-            "other_missing": self.awaited_count,
+            "other_missing": self._missing_count(tuple(OtherMail)),
+            **self._urgent_figures(now),
             "load_s": ended_at - self._began_at,
             "arrived_percent": self.arrived_percent,
             "duplicates": sum(max(0, count - 1 - self.resent[number]) for (number, _), count in self._copies.items()),
             "failed_tries": self.failed_tries,
         }
+
+    def _urgent_figures(self, now: float) -> Measured:
+        found: Measured = {}
+        for kind in UrgentMail:
+            if waits_s := self.waits_s(now, [kind]):
+                found[f"{kind}_p50_s"] = percentile(waits_s, 50)
+                found[f"{kind}_p99_s"] = percentile(waits_s, 99)
+                found[f"{kind}_max_s"] = waits_s[-1]
+                found[f"{kind}_sent"] = len(waits_s)
+                found[f"{kind}_missing"] = self._missing_count([kind])
+        return found
+
+    def _missing_count(self, kinds: Collection[Kind]) -> int:
+        return sum(kind in kinds for kind, _ in self._awaited.values())

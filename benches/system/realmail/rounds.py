@@ -1,7 +1,7 @@
 """Runs the rows of real mail against each system in turn. `suite` starts it as the first process of new namespaces.
 
 Its figures are called `SYSTEM.real.ROW.QUANTITY`. The systems are `smtpraft`, `postfix`, `before`: another build,
-and `rules`: this build with many rules.
+`control`: that build once more, and `rules`: this build with many rules.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ WITH_WORKERS: Final = {
     "mx-workers": ("mx", 2),
     "submission-workers": ("submission", 2),
     "relay-workers": ("relay", 2),
+    "large-workers": ("large", 2),
     "workers": ("mx-clear", 1),
 }
 """The rows whose nodes have SMTP workers, each with its workload and the number of workers on a node."""
@@ -102,7 +103,7 @@ class Rounds:
             runs[row] = self._sendmail
         else:
             for name, workload in _workloads_of(row).items():
-                count = plan.count(workload.messages, QUICK_MESSAGES)
+                count = plan.count(workload.messages, min(workload.messages, QUICK_MESSAGES))
                 runs[name] = partial(self.mail, workload, count)
                 for system in () if plan.quick else systems:
                     self._alone(name, system, systems, partial(self.warm_up, workload, round(count * WARM_UP_SHARE)))
@@ -289,6 +290,7 @@ def main() -> int:
     parser.add_argument("rows", nargs="+", choices=ROWS)
     parser.add_argument("--program", type=Path, default=THIS_BUILD)
     parser.add_argument("--against", type=Path)
+    parser.add_argument("--control", type=Path)
     parser.add_argument("--without-postfix", action="store_true")
     parser.add_argument("--with-rules", action="store_true")
 
@@ -296,6 +298,8 @@ def main() -> int:
         programs = {"smtpraft": arguments.program}
         if arguments.against:
             programs["before"] = arguments.against
+        if arguments.control:
+            programs["control"] = arguments.control
         if arguments.with_rules:
             programs[WITH_RULES] = arguments.program
         measure(plan, arguments.rows, programs, with_postfix=not arguments.without_postfix)

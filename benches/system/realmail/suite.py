@@ -46,8 +46,12 @@ def why_not() -> str:
     return ""
 
 
-def measure(plan: BenchPlan, rows: Sequence[str] = rounds.ROWS, against: Path | None = None) -> None:
+def measure(
+    plan: BenchPlan, rows: Sequence[str] = rounds.ROWS, against: Path | None = None, *, control: bool = False
+) -> None:
     """Measure `rows`. `against` is the `smtpraft` executable of another build, whose figures are called `before.*`.
+
+    With `control`, a second cluster of that build runs in place of Postfix. Its figures are called `control.*`.
 
     Raises:
         BenchFailed: a system did not start, or did not deliver every message once.
@@ -55,7 +59,10 @@ def measure(plan: BenchPlan, rows: Sequence[str] = rounds.ROWS, against: Path | 
     if reason := why_not():
         plan.figures.reasons["smtpraft.real."] = reason
         return
-    found = run_isolated(plan, rounds, *rows, *[f"--against={against}"] * bool(against))
+    options = [f"--against={against}"] if against else []
+    if control:
+        options += [f"--control={against}", "--without-postfix"]
+    found = run_isolated(plan, rounds, *rows, *options)
     plan.figures.values |= found.values
     plan.figures.warnings += dict.fromkeys(found.warnings)
     plan.figures.facts |= found.facts

@@ -231,8 +231,7 @@ class Nodes(Build):
         self.sendmail: Sequence[str] = [*sendmail, "--servers", f"{self.hosts[0]}:{SMTP_PORT}"]
         self._program = program
         self._keys = keys
-        routes = ",".join(f"{domain}={to}" for domain, to in _ROUTES.items())
-        environ = {"SMTPRAFT_DELIVERY__ROUTES": routes, "SMTPRAFT_SMTP__WORKERS": str(workers), **(more or {})}
+        environ = {**_with_routes(_ROUTES), "SMTPRAFT_SMTP__WORKERS": str(workers), **(more or {})}
         if tls_group:
             environ[_TLS_GROUP] = tls_group
         self._rspamd_directory = directory / "rspamd" if filters is Filters.RSPAMD else None
@@ -260,6 +259,11 @@ class Nodes(Build):
             )
         if self.name == WITH_RULES:
             self._load_rules(endpoint)
+
+    def grant(self, user: str, address: str) -> None:
+        """Let a login send as a further address. Postfix has no such restriction here."""
+        endpoint = f"{LOCALHOST}:{self.nodes[0].admin_port}"
+        network.call(self._program, "user", "grant", user, address, "--endpoints", endpoint)
 
     def _load_rules(self, endpoint: str) -> None:
         """Import the list, and reload the running nodes with the rules. An election makes the run invalid."""
@@ -364,6 +368,15 @@ class PostfixWithHelpers(postfix.Instance):
             if helper.poll() is not None or time.monotonic() > deadline:
                 raise BenchFailed(f"{program} did not start: {log.read_text().strip()}")
             time.sleep(0.05)
+
+
+def with_relay(host: str) -> dict[str, str]:
+    """Return the environment of nodes that send through the relay `host`, in place of `mx:`."""
+    return _with_routes(_ROUTES | {"*": f"smtp://{host}"})
+
+
+def _with_routes(routes: Mapping[str, str]) -> dict[str, str]:
+    return {"SMTPRAFT_DELIVERY__ROUTES": ",".join(f"{domain}={to}" for domain, to in routes.items())}
 
 
 def with_provider(directory: Path) -> dict[str, str]:

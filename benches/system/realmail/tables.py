@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from statistics import median
+from statistics import mean, median, stdev
 from typing import Final
 
 from benches.system.realmail import model
@@ -163,7 +164,7 @@ def per_machine(figures: Figures, row: str) -> str:
 def beside_postfix(figures: Figures) -> Table:
     """Return a line for each row and system."""
     lines = []
-    for row in dict.fromkeys(name.split(".")[2] for name in figures.values if name.startswith("smtpraft.real.")):
+    for row in _rows_of(figures, "smtpraft"):
         for system, label in _SYSTEMS.items():
             cells = [
                 spread(values, digits) if (values := figures.values.get(f"{system}.real.{row}.{quantity}")) else ""
@@ -192,19 +193,57 @@ def cpu_against_before(figures: Figures) -> Table:
     The clients do the same work for both builds, so this takes out most changes of the machine's speed. `idle` and
     `sendmail` have no clients, and compare plain CPU time.
     """
-
-    def cost(system: str, row: str, quantity: str) -> list[float]:
-        values, clients = (
-            figures.values.get(f"{system}.real.{row}.{each}", []) for each in (quantity, "clients_cpu_us")
-        )
-        return _ratios(values, clients) if clients else values
-
     lines = []
-    for row in dict.fromkeys(name.split(".")[2] for name in figures.values if name.startswith("before.real.")):
-        quantities = ("cpu_percent" if row == "idle" else "cpu_us", "leader_loop_us")
-        ratios = (_ratios(cost("smtpraft", row, quantity), cost("before", row, quantity)) for quantity in quantities)
+    for row in _rows_of(figures, "before"):
+        ratios = [
+            _ratios(_scaled(figures, "smtpraft", row, quantity), _scaled(figures, "before", row, quantity))
+            for quantity in (_cpu_quantity(row), "leader_loop_us")
+        ]
         lines.append([row, *(spread(each, 2) if each else "" for each in ratios)])
     return ["CPU ÷ the clients' CPU: this build ÷ the other", "all processes", "the leader's loop"], lines
+
+
+def cpu_beside_control(figures: Figures) -> Table:
+    """Return the CPU time of this build and of the control ÷ the other build's: the rounds' mean, and its error.
+
+    The control is the other build once more, so its distance from 1 is the noise. The last two columns are scaled as
+    in `cpu_against_before`.
+    """
+    lines = []
+    for row in _rows_of(figures, "control"):
+        cells = []
+        for cost in (_plain, _scaled):
+            before = cost(figures, "before", row, _cpu_quantity(row))
+            costs = [cost(figures, system, row, _cpu_quantity(row)) for system in ("smtpraft", "control")]
+            cells += [_with_error(_ratios(each, before)) for each in costs]
+        lines.append([row, *cells])
+    columns = ["this build", "the control", "this build, scaled", "the control, scaled"]
+    return ["CPU ÷ the other build's, ± one standard error", *columns], lines
+
+
+def _rows_of(figures: Figures, system: str) -> list[str]:
+    return list(dict.fromkeys(name.split(".")[2] for name in figures.values if name.startswith(f"{system}.real.")))
+
+
+def _cpu_quantity(row: str) -> str:
+    return "cpu_percent" if row == "idle" else "cpu_us"
+
+
+def _plain(figures: Figures, system: str, row: str, quantity: str) -> list[float]:
+    return figures.values.get(f"{system}.real.{row}.{quantity}", [])
+
+
+def _scaled(figures: Figures, system: str, row: str, quantity: str) -> list[float]:
+    """Return each round's value ÷ the CPU time of its clients, if the row has clients."""
+    values = _plain(figures, system, row, quantity)
+    clients = _plain(figures, system, row, "clients_cpu_us")
+    return _ratios(values, clients) if clients else values
+
+
+def _with_error(values: Sequence[float]) -> str:
+    if len(values) < 2:
+        return f"{values[0]:.3f}" if values else ""
+    return f"{mean(values):.3f} ± {stdev(values) / math.sqrt(len(values)):.3f}"
 
 
 def _medians(figures: Figures, figure: str) -> tuple[float, float, float] | None:

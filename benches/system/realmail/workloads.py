@@ -61,6 +61,7 @@ class Workload:
     clients: int
     sigma: float
     """The spread of the log-normal sizes. Their mean is 33 KB at 1.0, and 80 KB at 1.7."""
+    median_bytes: int = MEDIAN_BYTES
     tls_in: bool = True
     tls_out: bool = False
     reconnects: bool = False
@@ -90,6 +91,7 @@ WORKLOADS: Final = {
     "signed": replace(_SUBMISSION, messages=1200, tls_out=False),
     "app": replace(_SUBMISSION, messages=200, clients=10, reconnects=True),
     "relay": _RELAY,
+    "large": replace(_RELAY, messages=12, clients=1, sigma=0.0, median_bytes=12_000_000),
     "single": Workload(MailPath.INBOUND, messages=120, clients=1, sigma=0.0, pause_s=0.05),
     "rspamd": replace(_MX, tls_in=False, filters=Filters.RSPAMD),
     "sender-checks": replace(_MX, tls_in=False, filters=Filters.SENDER_CHECKS),
@@ -116,7 +118,7 @@ class Letter(NamedTuple):
 def letters(workload: Workload, numbers: range) -> list[Letter]:
     """Return a message for each of `numbers`. Only their ids and keys depend on the numbers themselves."""
     rng = random.Random(7)
-    bodies = _bodies(workload.sigma)
+    bodies = _bodies(workload.median_bytes, workload.sigma)
     domains = TLS_DOMAINS if workload.tls_out else CLEAR_DOMAINS
     zipf = [1 / rank for rank in range(1, len(domains) + 1)]
     found = []
@@ -159,15 +161,16 @@ def header(number: int, author: str, recipients: tuple[str, ...]) -> bytes:
 
 
 @cache
-def _bodies(sigma: float) -> list[bytes]:
+def _bodies(median_bytes: int, sigma: float) -> list[bytes]:
     """Return bodies whose sizes are evenly spaced quantiles of a log-normal distribution, in a fixed random order."""
     rng = random.Random(11)
     logarithms = (NormalDist().inv_cdf((rank + 0.5) / SIZES_COUNT) * sigma for rank in range(SIZES_COUNT))
-    sizes = [round(MEDIAN_BYTES * math.exp(logarithm)) for logarithm in logarithms]
+    sizes = [round(median_bytes * math.exp(logarithm)) for logarithm in logarithms]
     longest = bytearray()
     while len(longest) < MARKUP_BYTES:  # indented, because runs of white space are work for DKIM
         words = " ".join(rng.randbytes(rng.randint(1, 4)).hex() for _ in range(8))
         longest += f"{' ' * 2 * rng.randrange(6)}<p>{words}</p>\r\n".encode()
     longest += base64.encodebytes(rng.randbytes(max(sizes))).replace(b"\n", b"\r\n")
     rng.shuffle(sizes)
-    return [bytes(longest[: longest.index(b"\n", size) + 1]) for size in sizes]
+    by_size = {size: bytes(longest[: longest.index(b"\n", size) + 1]) for size in set(sizes)}
+    return [by_size[size] for size in sizes]

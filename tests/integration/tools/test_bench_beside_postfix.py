@@ -29,7 +29,14 @@ def test_a_small_newsletter_and_the_other_mail_arrive_through_both_systems() -> 
     """Its 80 domains have a dead and a silent server, which the run does not wait for."""
     options = ["--loads=newsletter", "--scale=0.004", "--systems=workers,postfix", "--tls", "--limit-s=120"]
     tables = trial("benches.system.mixed", *options)
-    assert len(re.findall(r" 0 of \d+$", tables, re.MULTILINE)) == 2
+    assert len(re.findall(r" 0 of \d+$", tables, re.MULTILINE)) == 6  # the other mail, and both kinds of reset
+    assert "not finished" not in tables
+
+
+def test_a_large_message_and_notes_arrive_through_the_relay_of_both_systems() -> None:
+    options = ["--loads=narrow-relay", "--scale=0.05", "--systems=smtpraft,postfix", "--limit-s=120"]
+    tables = trial("benches.system.mixed", *options)
+    assert len(re.findall(r" note .* 0 of \d+$", tables, re.MULTILINE)) == 2
     assert "not finished" not in tables
 
 

@@ -14,9 +14,9 @@ import pytest
 
 from benches.system.mixed import tables
 from benches.system.mixed.__main__ import main
-from benches.system.mixed.internet import Behaviour, Domain, SlowSession
+from benches.system.mixed.internet import Behaviour, Domain, NarrowSession, ScanningSession, SlowSession
 from benches.system.mixed.loads import LOADS, batches
-from benches.system.mixed.tally import OtherMail, Tally
+from benches.system.mixed.tally import OtherMail, Tally, UrgentMail
 from benches.system.realmail.receiver import Arrival
 from benches.system.realmail.workloads import Letter
 from smtpraft.tools.bench.figures import Figures
@@ -47,6 +47,9 @@ def tally() -> Tally:
         ("circular", 100, {"SLOW": 90, "LATE": 10}),
         ("dead", 5, {"DEAD": 4, "SLOW": 1}),
         ("list", 25_000, {"FAST": 20, "SILENT": 25}),
+        ("scanned", 24, {"SCANNING": 24}),
+        ("narrow", 24, {"NARROW": 24}),
+        ("texts", 1000, {"CRAWLING": 1000}),
     ],
 )
 def test_the_loads_are_those_of_the_page(load: str, recipients: int, servers: dict[str, int]) -> None:
@@ -85,6 +88,53 @@ async def test_a_slow_server_takes_one_round_trip_for_each_group_of_commands() -
     assert [each.recipient for each in arrivals] == ["a@b"]
 
 
+@pytest.mark.virtual_time
+async def test_a_message_has_arrived_only_when_its_scan_is_over() -> None:
+    replies: list[bytes] = []
+    arrivals: list[Arrival] = []
+    session = ScanningSession(arrivals, None)
+    wire = SimpleNamespace(write=replies.append, get_extra_info=lambda name: None, is_closing=lambda: False)
+    session.connection_made(cast(asyncio.Transport, wire))
+    for data in (b"MAIL FROM:<>\r\nRCPT TO:<a@b>\r\nDATA\r\n", b"text\r\n.\r\n", b"NOOP\r\n"):
+        session.data_received(data)
+    replies.clear()
+    await asyncio.sleep(19)
+    assert not replies
+    assert not arrivals
+    await asyncio.sleep(2)
+    assert [reply[:3] for reply in replies] == [b"250", b"250"]
+    assert [each.recipient for each in arrivals] == ["a@b"]
+
+
+@pytest.mark.virtual_time
+async def test_a_narrow_server_reads_content_at_its_rate() -> None:
+    loop = asyncio.get_running_loop()
+    reads = asyncio.Event()
+    reads.set()
+    arrivals: list[Arrival] = []
+    session = NarrowSession(arrivals, None, bytes_per_s=1000)
+    wire = SimpleNamespace(
+        write=lambda data: None, get_extra_info=lambda name: None, pause_reading=reads.clear, resume_reading=reads.set
+    )
+    session.connection_made(cast(asyncio.Transport, wire))
+    began = loop.time()
+    for data in (b"MAIL FROM:<>\r\nRCPT TO:<a@b>\r\nDATA\r\n", b"x" * 2000, b"x" * 3000, b"\r\n.\r\n", b"NOOP\r\n"):
+        await reads.wait()
+        session.data_received(data)
+    assert loop.time() - began == pytest.approx(5)
+    assert [each.size_bytes for each in arrivals] == [5002]
+
+
+def test_urgent_mail_has_figures_of_its_own(tally: Tally) -> None:
+    for number in (4, 5):
+        tally.expect(Letter(number, "", ("other",), b"", b""), UrgentMail.RESET, 101.0)
+    tally.add([*(arrival(number, "other", 102) for number in (1, 2, 3)), arrival(4, "other", 110)])
+    figures = tally.figures(160)
+    assert {"max_s": 1, "other_sent": 3, "other_missing": 0, "arrived_percent": 0}.items() <= figures.items()
+    assert {"reset_p50_s": 9, "reset_p99_s": 59, "reset_sent": 2, "reset_missing": 1}.items() <= figures.items()
+    assert "invoice_sent" not in figures
+
+
 def test_mail_that_has_not_arrived_counts_until_the_end_of_the_run(tally: Tally) -> None:
     tally.add([arrival(0, FIRST, 102), arrival(1, "other", 101.5), arrival(3, "other", 103)])
     expected = {"p50_s": 2, "p99_s": 59, "small_p99_s": 0.5, "other_missing": 1, "load_s": 60, "arrived_percent": 50}
@@ -109,16 +159,18 @@ def test_the_tables_show_an_unfinished_run_as_a_bound(
     tally: Tally, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tally.add([arrival(0, FIRST, 102)])
+    tally.expect(Letter(4, "", ("other",), b"", b""), UrgentMail.RESET, 100.0)
     unfinished = tally.figures(160)
-    tally.add([arrival(0, SECOND, 106), *(arrival(number, "other", 102) for number in (1, 2, 3))])
+    tally.add([arrival(0, SECOND, 106), *(arrival(number, "other", 102) for number in (1, 2, 3, 4))])
     runs = {
         "smtpraft.mixed.newsletter": tally.figures(160) | {"main_mb": 200},
         "smtpraft.mixed.newsletter-x10": unfinished | {"main_mb": 250},
         "before.mixed.newsletter": unfinished,
+        "before-workers.mixed.newsletter": unfinished,
         "postfix.mixed.newsletter": unfinished,
     }
     figures = Figures(values={f"{row}.{name}": [value] for row, run in runs.items() for name, value in run.items()})
-    assert [line[-1] for line in tables.ratios(figures)[1]] == ["< 0.10", "1.25 until the time limit"]
+    assert [line[-1] for line in tables.ratios(figures)[1]] == ["< 0.10", "< 0.10", "1.25 until the time limit"]
 
     manual, details = tmp_path / "docs/performance.md", tmp_path / "benches/README.md"
     for page in (manual, details):
@@ -129,6 +181,8 @@ def test_the_tables_show_an_unfinished_run_as_a_bound(
     assert main() == 0
     row = "| 1.00 | ≥ 59.00 | 6.0 s | not finished within 60 s, 50 % arrived |"
     assert row in re.sub(" +", " ", manual.read_text("utf-8"))
+    assert "| a password reset for another domain | 2.00 | | ≥ 60.00 |" in re.sub(" +", " ", manual.read_text("utf-8"))
+    assert "| 1 of 1" in details.read_text("utf-8")
     assert "| 3 of 3" in details.read_text("utf-8")
     assert "| the other build" not in details.read_text("utf-8")
 
@@ -138,6 +192,7 @@ def test_the_tables_show_an_unfinished_run_as_a_bound(
     [
         (["--loads=dead,letter"], "unknown 'letter'"),
         (["--systems=before"], "needs --against"),
+        (["--systems=workers,before-workers"], "before-workers needs --against"),
         (["--scale=nan"], "--scale: above 0"),
         (["--limit-s=0"], "--limit-s: at least"),
         (["--scale=2", "--output=figures"], "cannot be saved"),

@@ -94,9 +94,9 @@ def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
 
 
 def test_every_row_has_a_target() -> None:
-    """The rows with workers only compare builds."""
+    """`large` and the rows with workers only compare builds."""
     named = {name.split(".")[2] for row in rows() for name in (row.figure, *row.over) if "smtpraft.real." in name}
-    assert named == {*ROWS, *KEYED} - {"keyed", *WITH_WORKERS}
+    assert named == {*ROWS, *KEYED} - {"keyed", "large", *WITH_WORKERS}
 
 
 def test_keyed_mail_differs_from_its_baseline_by_a_key_that_never_recurs() -> None:
@@ -189,6 +189,15 @@ def test_sendmail_runs_through_the_launcher_of_the_package(tmp_path: Path) -> No
     (sendmail,) = map(Path, sendmail_of(THIS_BUILD, tmp_path / "package"))
     assert sendmail.read_text().splitlines()[0].split()[1:] == deb.PROGRAM.splitlines()[0].split()[1:]
     assert subprocess.run([sendmail, "-bi"], capture_output=True, check=False).returncode == 0
+
+
+def test_the_control_shows_the_noise_beside_the_difference_of_two_builds() -> None:
+    costs = {"before": [100.0, 200.0], "smtpraft": [110.0, 260.0], "control": [90.0, 220.0]}
+    values = {f"{system}.real.relay.cpu_us": each for system, each in costs.items()}
+    values |= {f"{system}.real.relay.clients_cpu_us": [10.0, 10.0] for system in ("before", "smtpraft")}
+    values["control.real.relay.clients_cpu_us"] = [9.0, 11.0]
+    [line] = tables.cpu_beside_control(Figures(values=values))[1]
+    assert line == ["relay", "1.200 ± 0.100", "1.000 ± 0.100", "1.200 ± 0.100", "1.000 ± 0.000"]
 
 
 def test_two_builds_are_compared_within_each_round() -> None:
