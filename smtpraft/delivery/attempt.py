@@ -143,6 +143,14 @@ class Undeliverable(SmtpRaftError):
         self.answer = answer
 
 
+class TextUnavailable(SmtpRaftError):
+    """This node cannot supply the message's text now. No final dot was sent, and the server is not to blame."""
+
+    def __init__(self, answer: RecipientResult) -> None:
+        super().__init__(answer.text)
+        self.answer = answer
+
+
 _DELIVERED: Final = DeliveryStatus.DELIVERED
 _MESSAGE: Final = FailureScope.MESSAGE
 

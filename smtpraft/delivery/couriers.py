@@ -33,10 +33,10 @@ from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.judge.deferrals import Deferrals
 from smtpraft.delivery.judge.records import RouteRecords
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
-from smtpraft.delivery.memory import TextMemory
 from smtpraft.delivery.outcomes import DeliveryMetrics
 from smtpraft.delivery.smtp.ownroutes import LoopingRoutes
 from smtpraft.delivery.smtp.sendas import SenderRewriter
+from smtpraft.delivery.texts.stored import StoredTexts
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.runtime.sandbox import Sandbox, StepFailed
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
@@ -68,13 +68,13 @@ class WorkSource(Protocol):
     sign_again: SignAgain | None
     rewriter: SenderRewriter
     looping_routes: LoopingRoutes
-    texts: TextMemory
+    texts: StoredTexts
     draining: bool
     """True once no new attempt may begin."""
     taken_ahead: int
     """The number of jobs pipelined behind another one on the same connection."""
     body: Callable[[MessageInfo], Awaitable[list[bytes]]]
-    """Returns a message's content. Raises MessageNotFound."""
+    """Returns a message's whole content, for which the caller holds room in `texts`. Raises MessageNotFound."""
     body_in_memory: Callable[[MessageInfo], list[bytes] | None]
     """Returns a message's content if it is a single block in memory, otherwise None."""
     body_view: Callable[[int, int, int], memoryview | None]
@@ -95,8 +95,8 @@ class WorkSource(Protocol):
     def put_back(self, job: Job, *, first: bool = False) -> None:
         """Return a job to the schedule without a further result; with `first`, to the front of its queue."""
 
-    def wait_for_room(self, job: Job) -> None:
-        """Give back a job whose text does not fit into memory. It is due again when it does."""
+    def set_aside(self, job: Job) -> None:
+        """Give back a large job that has no room at its destination. It keeps its turn: see `large_mail`."""
 
     def doubt(self, job: Job) -> None:
         """Give back a job whose message was not found, and have the message read again."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from smtpraft.delivery.attempt import FailureScope, RecipientResult
 from smtpraft.delivery.fairness import NOTIFICATIONS, Shares, sender_of
 from smtpraft.delivery.judge.blame import Evidence
+from smtpraft.delivery.large_mail import LargeMail
 from smtpraft.delivery.rate_limits import Pace
 from smtpraft.delivery.routes import Destination
 from smtpraft.delivery.smtp.login import AUTH
@@ -97,6 +98,9 @@ class DestinationQueue:
         """The number of running couriers."""
         self.connections = 0
         """The number of open sessions that got past EHLO."""
+        self.large: LargeMail[Job] = LargeMail(_is_ready)
+        self.site_connections_max: int | None = None
+        """For a domain: this node's limit at its site, as of the last session that was opened."""
         self.fallbacks = 0
         """The number of couriers that have left a working server, to offer one message to another."""
         self.overdue_mark = 0
@@ -137,10 +141,6 @@ class DestinationQueue:
         """True if the destination is down and its next probe is not due yet."""
         return self.outage is not None and now < self.outage.retry_at
 
-    def has_mail_of_others(self, sender: str) -> bool:
-        """True if jobs of other senders than `sender` are due here."""
-        return len(self.ready) > self.ready.count(sender)
-
     def slots_allowed(self, now: float) -> int:
         """Return how many couriers may run now.
 
@@ -153,10 +153,28 @@ class DestinationQueue:
             return 1 if now >= self.outage.retry_at else 0
         if not self.connections and not self.fallbacks:
             return 1
+        limit = self._limit(now)
+        return limit if self.connections else min(limit, 1 + self.fallbacks)
+
+    def _limit(self, now: float) -> int:
+        """Return how many connections the settings and the server allow."""
         limit = self._crowded_at if now < self._crowded_until else self._connections_max
-        if not self.connections:
-            limit = min(limit, 1 + self.fallbacks)
         return limit if self.pace is None else min(limit, self.pace.connections)
+
+    def has_room_for_large(self, now: float) -> bool:
+        """True if another attempt with a large message may begin."""
+        return self.large.has_room(self._limit_with_site(now))
+
+    def return_large_job(self, now: float) -> bool:
+        """Put a job that was set aside before all others, if there is room for it. Return True if so."""
+        job = self.large.next_job(self._limit_with_site(now))
+        if job is not None:
+            self.ready.resume(job)
+        return job is not None
+
+    def _limit_with_site(self, now: float) -> int:
+        limit = self._limit(now)
+        return limit if self.site_connections_max is None else min(limit, self.site_connections_max)
 
     def use_pace(self, pace: Pace | None) -> None:
         """Replace the destination's limits, and give up a turn that was reserved under the old ones."""
@@ -381,6 +399,10 @@ class JobState(enum.Enum):
 _IDLE: Final = JobState.IDLE  # a look-up in the enum is slow
 
 
+def _is_ready(job: Job) -> bool:
+    return job.state is JobState.READY
+
+
 class Item:
     """A message in memory."""
 
@@ -414,7 +436,7 @@ class Job:
     __slots__ = (
         *("_item", "_recipients", "due_ms", "epoch", "is_fast", "ordinals", "outcome", "queue", "reported", "state"),
         *("accepted_ms", "addresses", "client", "has_ended", "id", "offset", "origin", "sender", "size_bytes"),
-        *("expand", "has_waited_for_room"),
+        "expand",
     )
 
     if TYPE_CHECKING:  # only a fast job has these; see `FastMessage`. Its `epoch` is its log index.
@@ -444,8 +466,6 @@ class Job:
         """The reported attempt number of each recipient, by ordinal. While BUSY: of the deliveries reported so far."""
         self.outcome: Reportable | None = None
         """The last reported outcome, until the cluster answers. It may be applied, and the job retried, before that."""
-        self.has_waited_for_room = False
-        """True from the end of `TextMemory.wait_for_room` until the attempt has a result."""
 
     @property
     def item(self) -> Item:

@@ -225,9 +225,10 @@ class OutcomeBuilder:
     ) -> tuple[Outcome, Notice | None]:
         """Return the outcome of an attempt, and the notice for its sender if one is due; see `with_notification`.
 
-        `content` is the message's content. With `double_bounces`, a failed notification gives a notice too, which is
-        for the postmaster. `reported` are the ordinals whose delivery in this attempt has been reported already. With
-        `awaits_peer`, a recipient without a way out does not expire: another node may still deliver it.
+        `content` is the message, or the header of a long one. With `double_bounces`, a failed notification gives a
+        notice too, which is for the postmaster. `reported` are the ordinals whose delivery in this attempt has been
+        reported already. With `awaits_peer`, a recipient without a way out does not expire: another node may still
+        deliver it.
         """
         results: list[Result] = []
         lost: list[bounce.ReportedRecipient] = []
@@ -401,6 +402,7 @@ class OutcomeBuilder:
     def _notice(
         self, info: MessageInfo, recipients: Sequence[bounce.ReportedRecipient], content: Sequence[bytes], now_ms: int
     ) -> Notice:
+        is_whole = sum(map(len, content)) >= info.size_bytes  # of a long text, an attempt has only the header
         content = _beginning(content)
         token = f"{self._rng.getrandbits(64):016x}"
         while any(token.encode() in block for block in content):
@@ -412,7 +414,7 @@ class OutcomeBuilder:
             self._to_wall_ms(info.accepted_ms),
             content,
             envelope_id=dsn.envelope_id,
-            only_header=dsn.returned == "HDRS",
+            only_header=dsn.returned == "HDRS" or not is_whole,
             expires_ms=self._to_wall_ms(self._retry.last_attempt_ms(self._counts_from_ms(info), now_ms)),
             is_notification=not info.sender,
         )

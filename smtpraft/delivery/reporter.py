@@ -23,7 +23,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from smtpraft.delivery.addresses import canonical_domain, split
-from smtpraft.delivery.attempt import NO_HOST, DeliveryStatus, RecipientResult, RemoteHost, Reply
+from smtpraft.delivery.attempt import NO_HOST, DeliveryStatus, RecipientResult, RemoteHost, Reply, TextUnavailable
 from smtpraft.delivery.bounce_recipients import Addressing, Letter
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import Job
@@ -39,6 +39,7 @@ from smtpraft.delivery.outcomes import (
 )
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.texts.parts import QueueUnreadable
 from smtpraft.runtime.cache import put_bounded
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.reports import fits_one_command
@@ -239,11 +240,19 @@ class Reporter:
         content: list[bytes] = []
         info = job.item.info
         if self._outcome_builder.needs_content(info, self._client.now_ms()):
+            text = self._source.texts.open(job)
             try:
-                content = await self._source.body(info)
+                content = [await text.beginning()]
             except MessageNotFound:
                 self._source.doubt(job)
                 return
+            except TextUnavailable:
+                self._source.put_back(job)
+                return
+            except QueueUnreadable as failure:
+                raise failure.error from None
+            finally:
+                self._source.texts.release(text)
         self.conclude(job, [(recipient, answer) for recipient in job.recipients], content, NO_HOST, 0.0)
         while self._notices and self.notices_weight * 2 >= UNREPORTED_MAX:  # leave room for deliveries
             await asyncio.wait(self._notices, return_when=asyncio.FIRST_COMPLETED)

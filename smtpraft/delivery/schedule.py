@@ -588,6 +588,16 @@ class Schedule:
         job.state = _READY
         job.queue.ready.resume(job)
 
+    def set_aside(self, job: Job, now_ms: int) -> None:
+        """Like `resume`, for a large job that must first wait for room at its destination."""
+        if not (job.current and self._fits_routes(job.item)):
+            self.put_back(job, now_ms)
+            return
+        assert job.state is _BUSY
+        job.recipients = ()
+        job.state = _READY
+        job.queue.large.set_aside(job, sender_of(job.item.info))
+
     def doubt(self, job: Job) -> None:
         """Take back a job whose message was not found. It waits until the message has been read again."""
         assert job.state is _BUSY

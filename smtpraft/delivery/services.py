@@ -55,6 +55,8 @@ class DeliveryServices:
 
     # The process.
     data_dir: str
+    free_bytes_min: int
+    """The files for converted texts leave this much of `data_dir`'s disk free."""
     rng: Random
     sandbox: Sandbox
     """Runs conversions, notifications and trial runs. `InProcess` gives no protection from poison messages."""

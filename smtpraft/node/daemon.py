@@ -349,7 +349,7 @@ class Daemon:
         return SmtpWorkers(settings, services, parts, keys=self._keys, certificates=certificates, sockets=self._sockets)
 
     async def _serve_outgoing(self, line: socket.socket, permits_fd: int) -> None:
-        service = OutgoingService(permits_fd, self._sandbox, self._signer.signed_again)
+        service = OutgoingService(permits_fd)
         await asyncio.get_running_loop().create_unix_connection(lambda: service, sock=line)
 
     async def _run_preflight_checks(self) -> None:

@@ -62,6 +62,7 @@ from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.quarantine import expire_quarantine
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
+from smtpraft.storage.disk_space import Watermarks
 
 log = logging.getLogger(__name__)
 
@@ -205,6 +206,7 @@ class MailService(Generic[_Server_co]):
             node=self._lease,
             hostname=config.smtp.hostname,
             data_dir=str(around.data_dir),
+            free_bytes_min=Watermarks(config.cluster.disk_reserve_bytes, config.cluster.segment_bytes).ample_bytes,
             rng=around.random,
             local_domains=[*config.smtp.local_domains, config.smtp.hostname],
             records=self.records,

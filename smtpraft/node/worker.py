@@ -22,14 +22,13 @@ from typing import Final
 from smtpraft.admin.client.exits import Exit
 from smtpraft.node import logs
 from smtpraft.node.event_loop import loop_factory
-from smtpraft.node.signing import DeliverySigner, signer_of
-from smtpraft.node.workers.frames import RELEASE, Configuration, NodeState, decode_begin
+from smtpraft.node.signing import signer_of
+from smtpraft.node.workers.frames import RELEASE, NodeState, decode_begin
 from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.node.workers.worker import GOODBYE_S, Worker
 from smtpraft.runtime.child import TaskFailed, run_as_child, supervised
 from smtpraft.runtime.environment import child_environment, command_of
 from smtpraft.runtime.frames import receive_frame
-from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 
 log = logging.getLogger(__name__)
 
@@ -58,8 +57,8 @@ def _serve(channel: socket.socket) -> int:
     channel.setblocking(False)
     shared = (begin.connection_counts, begin.generation, *(fd for _, fd in begin.listeners), *(begin.outgoing or ()))
     for fd in shared:
-        os.set_inheritable(fd, False)  # the sandbox's processes must not keep a link open after this one has ended
-    deliverer = None if begin.outgoing is None else _Deliverer(*begin.outgoing, begin.configuration)
+        os.set_inheritable(fd, False)  # the filter process must not keep a link open after this one has ended
+    deliverer = None if begin.outgoing is None else _Deliverer(*begin.outgoing)
     threading.Thread(target=_end_with_node, args=(channel.fileno(),), name="node-watch", daemon=True).start()
     log_context = _LogContext(begin.node)
     log_context.take(begin.state)
@@ -80,27 +79,21 @@ def _serve(channel: socket.socket) -> int:
 
 
 class _Deliverer:
-    """Implements `Deliverer`. The sandbox's processes start with the first conversion, and end with the worker."""
+    """Implements `Deliverer`."""
 
-    def __init__(self, channel_fd: int, permits_fd: int, configuration: Configuration) -> None:
+    def __init__(self, channel_fd: int, permits_fd: int) -> None:
         self._channel = socket.socket(fileno=channel_fd)
         self._permits_fd = permits_fd
-        self._sandbox = ProcessSandbox(ForkServer())
-        self._signer = DeliverySigner(configuration.keys, self._sandbox, hostname=configuration.settings.hostname)
 
     async def start(self) -> None:
-        self._service = OutgoingService(self._permits_fd, self._sandbox, self._signer.signed_again)
+        self._service = OutgoingService(self._permits_fd)
         await asyncio.get_running_loop().create_unix_connection(lambda: self._service, sock=self._channel)
-
-    def configure(self, configuration: Configuration) -> None:
-        self._signer.use_keys(configuration.keys)
 
     def abort(self) -> None:
         self._service.abort()
 
     async def wait_ended(self) -> None:
         await self._service.wait_ended()
-        self._sandbox.close()
 
 
 class _LogContext:

@@ -45,6 +45,7 @@ _ALSO_WITH_A_WORKER = {
     "test_failure_scope",
     "test_fairness",
     "test_forwarded",
+    "test_long_texts",
     "test_outages",
     "test_ownership",
     "test_pipeline",

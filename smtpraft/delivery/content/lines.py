@@ -26,6 +26,28 @@ def any_long(blocks: Iterable[bytes]) -> bool:
     return survey(blocks)[1]
 
 
+class PiecewiseSurvey:
+    """Like `survey`, for a text whose blocks come one by one. They may be cut anywhere, also inside a CRLF."""
+
+    def __init__(self) -> None:
+        self._eight_bit = False
+        self._too_long = False
+        self._unfinished = b""
+        """The last line so far; only its end if it is too long."""
+
+    def add(self, block: bytes) -> None:
+        """Read the next block."""
+        eight_bit, too_long = survey([self._unfinished, block, b"\n"])  # the block's last octet may be a CR
+        self._eight_bit |= eight_bit
+        self._too_long |= too_long
+        kept_bytes = LINE_BYTES_MAX + 2
+        self._unfinished = (self._unfinished + block[-kept_bytes:])[-kept_bytes:].rpartition(b"\n")[2]
+
+    def result(self) -> tuple[bool, bool]:
+        """Return what `survey` returns for all blocks."""
+        return self._eight_bit, self._too_long or any_long([self._unfinished])
+
+
 def chunks(data: bytes, start: int, end: int) -> Iterator[bytes]:
     """Yield `data[start:end]` in pieces of 64 KiB at most. Only a longer line is cut, and never inside its CRLF."""
     while end - start > _CHUNK_BYTES:

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Awaitable, Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.content import header, mime
@@ -27,6 +27,9 @@ from smtpraft.protocols.mail import mending
 from smtpraft.protocols.mail.body import survey
 from smtpraft.runtime.sandbox import InProcess, Sandbox, StepFailed, StepKilled
 
+PIECE_BYTES: Final = 64 * 1024
+"""How much of a text a connection holds. The block timeout applies to each piece, so a slow but steady link is not cut.
+"""
 EXAMINED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024  # takes 2 ms
 
 _NONE: Final = mime.ContentLimits()
@@ -34,6 +37,8 @@ _IN_PROCESS: Final = InProcess()
 
 SignAgain = Callable[[Sequence[bytes], Sequence[bytes]], Awaitable[Sequence[bytes]]]
 """Takes a message and its converted form, and returns that form with our signatures renewed."""
+ReadPiece = Callable[[int], Awaitable[bytes]]
+"""Takes an offset, and returns the bytes there: at least one, and at most `PIECE_BYTES`."""
 
 
 class Form(NamedTuple):
@@ -45,11 +50,12 @@ class Form(NamedTuple):
     """True if the text has octets above 127."""
     utf8_header: bool
     """True if the header has such octets, declared as UTF-8 (RFC 6531 §3.2)."""
+    rest: ReadPiece | None = None
+    """Reads what follows `blocks`, if the text is not in memory whole. `size_bytes` and the flags include that."""
 
 
-def accepts_eight_bit(eight_bit: bool, smtputf8: bool) -> bool:
-    """True if a server with these extensions takes octets above 127. SMTPUTF8 implies it (RFC 6531 §3.1)."""
-    return eight_bit or smtputf8
+ChangeWhole = Callable[[Form, Callable[[Sequence[bytes]], Awaitable[Form]]], Awaitable[Form]]
+"""Reads all of a form, gives its blocks to the function, and returns that function's form without blocks in memory."""
 
 
 def suits_all(content: Sequence[bytes]) -> bool:
@@ -138,17 +144,28 @@ class MailText:
             if limits in self._failures:
                 raise StepFailed(*self._failures[limits])
             try:
-                return self._forms.get(limits) or await self._convert(limits)
+                if limits not in self._forms:
+                    self._forms[limits] = await self._convert(limits)
+                return self._forms[limits]
             except StepFailed as error:
                 if not isinstance(error, StepKilled):
                     self._failures[limits] = str(error), error.details
                 raise
 
     async def _convert(self, limits: mime.ContentLimits) -> Form:
-        blocks: Sequence[bytes] = await self._sandbox.run(conversion, limits, self.blocks)
+        return await self._convert_blocks(limits, self.blocks)
+
+    async def _convert_blocks(self, limits: mime.ContentLimits, original: Sequence[bytes]) -> Form:
+        blocks: Sequence[bytes] = await self._sandbox.run(conversion, limits, original)
         if self._sign_again is not None:
-            blocks = await self._sign_again(self.blocks, blocks)
-        return self._keep(limits, blocks)
+            blocks = await self._sign_again(original, blocks)
+        return self._converted_form(limits, blocks)
+
+    @property
+    def has_long_line(self) -> bool:
+        """True if the unconverted form has a line over 998 octets."""
+        _ = self.unconverted
+        return self._too_long
 
     @property
     def unconverted(self) -> Form:
@@ -163,21 +180,40 @@ class MailText:
         """Like `form`, but convert the message in this thread if needed."""
         unconverted = self.unconverted
         limits = self._limits(eight_bit, smtputf8)
-        return unconverted if limits is None else self._keep(limits, conversion(limits, self.blocks))
+        if limits is None:
+            return unconverted
+        self._forms[limits] = self._converted_form(limits, conversion(limits, self.blocks))
+        return self._forms[limits]
 
     def _limits(self, eight_bit: bool, smtputf8: bool) -> mime.ContentLimits | None:
         """Return the limits to convert the message for, or None if the server takes it unchanged."""
         unconverted = self.unconverted
+        takes_eight_bit = eight_bit or smtputf8  # RFC 6531 §3.1
         limits = mime.ContentLimits(
-            eight_bit=unconverted.eight_bit and not accepts_eight_bit(eight_bit, smtputf8),
+            eight_bit=unconverted.eight_bit and not takes_eight_bit,
             utf8_header=unconverted.utf8_header and not smtputf8,
         )
         return limits if self._too_long or limits != _NONE else None
 
-    def _keep(self, limits: mime.ContentLimits, blocks: Sequence[bytes]) -> Form:
-        form = _form(blocks, survey(blocks)[0], self._smtputf8 and not limits.utf8_header)
-        self._forms[limits] = form
-        return form
+    def _converted_form(self, limits: mime.ContentLimits, blocks: Sequence[bytes]) -> Form:
+        return _form(blocks, survey(blocks)[0], self._smtputf8 and not limits.utf8_header)
+
+
+class LongText(MailText):
+    """A `MailText` that is not in memory whole. It has no `blocks`, and `make_form` must not be used."""
+
+    __slots__ = ("_change_whole",)
+
+    def __init__(self, examined: MailText, unconverted: Form, has_long_line: bool, change_whole: ChangeWhole) -> None:
+        """`examined` is the message or its header; it says how to convert. The next two describe the whole message."""
+        super().__init__((), examined._smtputf8, examined._sandbox, examined._sign_again)
+        self._unconverted = unconverted
+        self._too_long = has_long_line
+        self._suits_all = not (has_long_line or unconverted.eight_bit)
+        self._change_whole = change_whole
+
+    async def _convert(self, limits: mime.ContentLimits) -> Form:
+        return await self._change_whole(self.unconverted, partial(self._convert_blocks, limits))
 
 
 async def examined(
@@ -224,3 +260,7 @@ def conversion(limits: mime.ContentLimits, blocks: Sequence[bytes]) -> Sequence[
 
 def _form(blocks: Sequence[bytes], eight_bit: bool, may_be_utf8: bool) -> Form:
     return Form(blocks, sum(map(len, blocks)), eight_bit, may_be_utf8 and eight_bit and not header.is_ascii(blocks))
+
+
+NO_TEXT: Final = MailText(())
+"""For a transaction whose form is given apart, or that sends no text."""

@@ -22,17 +22,13 @@ machine is out of memory. The message is deferred instead, so it follows the ret
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine
-from functools import partial
+from collections.abc import Callable, Coroutine
 from typing import Final
 
 from smtpraft.delivery.couriers import KILLED, WorkSource
 from smtpraft.delivery.destination import Item, Job
-from smtpraft.delivery.fairness import sender_of
 from smtpraft.delivery.interfaces import MailQueue
-from smtpraft.delivery.memory import GaveWay
 from smtpraft.delivery.poison.trial_run import rehearsal
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.smtp.network import Network
@@ -110,8 +106,6 @@ class PoisonGuard:
             item.passed_trial = True
         except MessageNotFound:
             give_back = self._source.doubt
-        except GaveWay:
-            give_back = self._source.wait_for_room
         except StepKilled as error:
             _log_kill(job, error)
             give_back = self._defer
@@ -135,24 +129,9 @@ class PoisonGuard:
                 raise StepKilled("worker processes were killed while sending it")
             raise StepFailed(f"{WORKERS_LOST_MAX} worker processes ended while sending it")
         info = job.item.info
-        async with self._room_for(job), self._places:
+        async with self._source.texts.room_for([job]), self._places:
             content = self._source.body_in_memory(info) or await self._source.body(info)
             await self._sandbox.run(rehearsal, info, content)
-
-    @contextlib.asynccontextmanager
-    async def _room_for(self, job: Job) -> AsyncIterator[None]:
-        """Hold room for the job's text. Raises GaveWay, because a job that waits counts in `awaiting_trial`."""
-        texts = self._source.texts
-        if any(queue.destination.transport is RouteKind.MAILDIR for queue in job.item.jobs):
-            # Maildir couriers never give way. They would wait for the room that is kept for a job behind them.
-            async with texts.room_for([job]):
-                yield
-            return
-        room = await texts.take_room(job, partial(job.queue.has_mail_of_others, sender_of(job.item.info)))
-        try:
-            yield
-        finally:
-            texts.release(room)
 
     async def hold(self, job: Job, error: StepFailed) -> None:
         """Hold the message of a running job. Return when that is applied, or the message is no longer ours.

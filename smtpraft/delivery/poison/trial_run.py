@@ -16,10 +16,11 @@ from smtpraft.delivery.attempt import OutgoingMail
 from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan, wire_pieces
+from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan
 from smtpraft.delivery.smtp.pipeline import plain_envelope
 from smtpraft.delivery.smtp.sendas import SenderRewriter, with_author_if_quick
 from smtpraft.delivery.smtp.session import Extensions
+from smtpraft.delivery.texts.pieces import pieces_in
 from smtpraft.runtime.sandbox import InProcess
 from smtpraft.spool.types import MessageInfo
 
@@ -33,7 +34,7 @@ def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:  
     """Prepare the message for a Maildir, for `send_as`, and for servers with all and no extensions. Return nothing."""
     text = MailText(content, smtputf8=info.smtputf8)
     form = text.unconverted
-    deque(wire_pieces(DotStuffer(), form.blocks), maxlen=0)
+    deque(map(DotStuffer().block, pieces_in(form.blocks)), maxlen=0)
     deque(maildir.local_text(text.blocks), maxlen=0)
     recipients = [recipient.address for recipient in info.recipients]
     for sender in {info.sender, (info.forwarded or info).sender}:

@@ -6,6 +6,8 @@ The coroutines that wait on it are in `session`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import socket
 from collections import deque
 from collections.abc import Callable
 from typing import Final, cast
@@ -161,6 +163,13 @@ class ServerChannel:
         """Write `data`. The transport buffers what the kernel does not take."""
         if data and self._transport is not None and not self._broken:
             self._transport.write(data)
+
+    def limit_unsent(self, size_bytes: int) -> None:
+        """Let the kernel hold only about this much that it has not sent yet. Data in flight is not limited."""
+        if self._fd >= 0 and self._socket is not None and not self._broken:
+            raw = self._socket.get_extra_info("socket")
+            with contextlib.suppress(OSError):  # a Unix socket has no such option
+                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size_bytes)
 
     def _complete(self) -> bool:
         if self._broken or len(self.replies) >= self._wanted:

@@ -5,6 +5,9 @@ True, in one system call with at most the last piece of the text. If the kernel 
 is flushed first and `may_send` is checked again. A process that was paused before the system call checks again when it
 resumes (`laststep`). Addresses are validated before they are written, and a bare CR, LF or NUL is never sent.
 
+A long text is read while it is sent. If a piece cannot be read, the connection is dropped without a final dot, so the
+server discards what it has.
+
 `servers` chooses the server, and `tls.requirements` decides what TLS must prove.
 
     [RSET] MAIL RCPT... DATA  ──▶          one write if the server offers PIPELINING (RFC 2920), else one by one
@@ -17,10 +20,11 @@ resumes (`laststep`). Addresses are validated before they are written, and a bar
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 import logging
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -43,8 +47,9 @@ from smtpraft.delivery.attempt import (
     failed,
     gone,
 )
-from smtpraft.delivery.content.text import Form, MailText, accepts_eight_bit
+from smtpraft.delivery.content.text import Form, MailText
 from smtpraft.delivery.smtp.session import Extensions, OutgoingSession, Server, Timeouts
+from smtpraft.delivery.texts.pieces import pieces_of
 from smtpraft.delivery.tls.failure import UNSUPPORTED_STATUS
 from smtpraft.protocols.mail.body import stuffed
 from smtpraft.protocols.tls.layer import RECORD_BYTES_MAX
@@ -54,8 +59,8 @@ log = logging.getLogger("smtpraft.delivery.smtp_client")
 
 RECIPIENTS_PER_TRANSACTION: Final = 50  # as Postfix. RFC 5321 §4.5.3.1.8 asks for 100, but Amazon SES takes only 50
 FINAL_DOT: Final = b".\r\n"
-PIECE_BYTES: Final = 64 * 1024  # the block timeout applies to each piece, so a slow but steady link is not cut
 TURN_BYTES: Final = 1024 * 1024  # yield to the loop after this many bytes, so that heartbeats are not delayed
+UNSENT_BYTES_MAX: Final = 128 * 1024  # in the kernel, which would take megabytes for each slow server
 CONTACT_POLL_S: Final = 0.02
 TLS_FIRST: Final = 530  # RFC 3207 §4
 NEEDS_UTF8_STATUS: Final = "5.6.7"  # RFC 6531 §3.5
@@ -92,11 +97,6 @@ class SmtpConnection(OutgoingSession):
         """True if `pipeline` may send on this connection."""
         return self.extensions.pipelining and not self._parser.stray
 
-    @property
-    def takes_eight_bit(self) -> bool:
-        """True if the server takes a body with octets above 127."""
-        return accepts_eight_bit(self.extensions.eight_bit, self.extensions.smtputf8)
-
     # --- One transaction
 
     async def send(
@@ -112,11 +112,9 @@ class SmtpConnection(OutgoingSession):
         Raises:
             Abandoned: `may_send` said no; the connection is dropped and the final dot was not written.
             StepFailed: the message cannot be converted for this server; nothing of it was sent.
+            TextUnavailable, and all that `Form.rest` raises: the final dot was not written.
         """
         assert 0 < len(transaction.recipients) <= RECIPIENTS_PER_TRANSACTION
-        if stage is Stage.NEW:
-            self.messages += 1
-        self.transmitted = stage is Stage.DOT
         text, extensions = transaction.text, self.extensions
         if self._lmtp and stage is Stage.NEW and text.offers_unchanged(extensions.eight_bit, extensions.smtputf8):
             return await self._send_unchanged(transaction)
@@ -125,7 +123,7 @@ class SmtpConnection(OutgoingSession):
             form = await text.converted(extensions.eight_bit, extensions.smtputf8)
         if 0 < extensions.size_bytes_max < form.size_bytes:
             form = text.unconverted  # converted text is longer: better 8 bits than a bounce
-        return await self._send_form(transaction, form, stage, unsent)
+        return await self.send_form(transaction, form, stage, unsent)
 
     async def _send_unchanged(self, transaction: OutgoingMail) -> list[RecipientResult]:
         """Offer a mail store a message with long lines or a UTF-8 header as it is. If it refuses, ask for a new try.
@@ -134,8 +132,8 @@ class SmtpConnection(OutgoingSession):
         """
         text = transaction.text
         if text.taken_unchanged:
-            return await self._send_form(transaction, text.unconverted)
-        [answer] = await self._send_form(replace(transaction, recipients=transaction.recipients[:1]), text.unconverted)
+            return await self.send_form(transaction, text.unconverted)
+        [answer] = await self.send_form(replace(transaction, recipients=transaction.recipients[:1]), text.unconverted)
         again = RecipientResult(DeliveryStatus.NOT_NOW, 0, "4.6.3", "the message is sent in another transaction")
         others = len(transaction.recipients) - 1
         is_refused = answer.code >= 500 if answer.code else not self.transmitted  # else the store may have it
@@ -149,14 +147,18 @@ class SmtpConnection(OutgoingSession):
             return [answer] * (1 + others)
         return [answer, *[again] * others]
 
-    async def _send_form(
+    async def send_form(
         self, transaction: OutgoingMail, form: Form, stage: Stage = Stage.NEW, unsent: bytes = b""
     ) -> list[RecipientResult]:
+        """Like `send`, with the form that it has chosen. `transaction.text` is not used."""
+        if stage is Stage.NEW:
+            self.messages += 1
+        self.transmitted = stage is Stage.DOT
         plan = EnvelopePlan(transaction, form, self.extensions, self.peer)
         if plan.commands:
             try:
                 if stage is Stage.NEW or stage is Stage.ENVELOPE:
-                    await self._transact(plan, transaction, form.blocks, has_begun=stage is Stage.ENVELOPE)
+                    await self._transact(plan, transaction, form, has_begun=stage is Stage.ENVELOPE)
                 elif stage is Stage.DOT or await self._hand_over(unsent, self._dot_bytes(unsent), transaction):
                     await self._read_results(plan)
                 else:
@@ -214,9 +216,7 @@ class SmtpConnection(OutgoingSession):
         self.quit()
         return answer._replace(verdict=DeliveryStatus.DEFERRED, status=UNSUPPORTED_STATUS, scope=FailureScope.SESSION)
 
-    async def _transact(
-        self, plan: EnvelopePlan, transaction: OutgoingMail, blocks: Sequence[bytes], *, has_begun: bool
-    ) -> None:
+    async def _transact(self, plan: EnvelopePlan, transaction: OutgoingMail, form: Form, *, has_begun: bool) -> None:
         """Run the transaction until every recipient has an answer. `has_begun`: its commands were sent already."""
         _check(transaction)
         if self.extensions.pipelining:
@@ -229,7 +229,7 @@ class SmtpConnection(OutgoingSession):
             self._settle_without_text(plan, data)
         elif plan.accepted:
             _check(transaction)
-            await self._text(plan, transaction, blocks)
+            await self._text(plan, transaction, form)
         elif plan.all_refused:
             await self._lone_dot()
         else:
@@ -295,15 +295,32 @@ class SmtpConnection(OutgoingSession):
         self.write(FINAL_DOT)
         await self._answers(1, self.timeouts.dot_s)
 
-    async def _text(self, plan: EnvelopePlan, transaction: OutgoingMail, blocks: Sequence[bytes]) -> None:
+    async def _text(self, plan: EnvelopePlan, transaction: OutgoingMail, form: Form) -> None:
         """Send the text and the final dot, and record the replies in `plan`."""
+        if form.rest is not None:
+            self.limit_unsent(UNSENT_BYTES_MAX)
+        last = await self._all_but_last_piece(transaction, form)
+        if last is None or not await self._end_text(last, transaction):
+            plan.settle(self._interrupted())
+            return
+        await self._read_results(plan)
+
+    async def _all_but_last_piece(self, transaction: OutgoingMail, form: Form) -> bytes | None:
+        """Send the text, and return its dot-stuffed end, which goes with the dot. None if the server cuts it short."""
         stuffer = DotStuffer()
+        left_bytes = form.size_bytes
         since_turn = 0
-        last: bytes | memoryview = b""  # sent together with the dot
-        for piece in wire_pieces(stuffer, blocks):
-            if last:
-                self.write(last)
-                since_turn += len(last)
+        last = b""
+        async with contextlib.aclosing(pieces_of(form)) as pieces:
+            async for piece in pieces:
+                if form.rest is not None:
+                    _check(transaction)  # the read may have waited
+                left_bytes -= len(piece)
+                if not left_bytes:
+                    last = stuffer.block(piece)
+                    continue
+                self.write(stuffer.block(piece))
+                since_turn += len(piece)
                 if since_turn >= TURN_BYTES:
                     since_turn = 0
                     await asyncio.sleep(0)
@@ -312,14 +329,11 @@ class SmtpConnection(OutgoingSession):
                     await self._flushed(self.timeouts.block_s)
                     _check(transaction)
                 if self._is_cut_short():
-                    break
-            last = piece
+                    return None
+        last += stuffer.end()
         if stuffer.replaced:
             log.warning("message held a bare CR, LF or NUL, sent as a space sender=%r", transaction.sender)
-        if not await self._end_text(last, transaction):
-            plan.settle(self._interrupted())
-            return
-        await self._read_results(plan)
+        return last
 
     async def _read_results(self, plan: EnvelopePlan) -> None:
         """Read the replies to the final dot, and record them for the accepted recipients."""
@@ -429,16 +443,6 @@ def _wants_extension(answer: RecipientResult) -> bool:
 def _check(transaction: OutgoingMail) -> None:
     if not transaction.may_send():
         raise Abandoned
-
-
-def wire_pieces(stuffer: DotStuffer, blocks: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the dot-stuffed text in non-empty pieces of about `PIECE_BYTES`. No connection has a copy of more."""
-    for block in blocks:
-        for start in range(0, len(block), PIECE_BYTES):
-            if data := stuffer.block(block[start : start + PIECE_BYTES]):
-                yield data
-    if end := stuffer.end():
-        yield end
 
 
 class EnvelopePlan:

@@ -21,21 +21,22 @@ from smtpraft.delivery.attempt import (
     OutgoingMail,
     RecipientResult,
     RemoteHost,
+    TextUnavailable,
     Undeliverable,
 )
-from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.couriers import INTERNAL_ERROR, KILLED, Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.fairness import sender_of
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
-from smtpraft.delivery.memory import GaveWay
+from smtpraft.delivery.large_mail import LARGE_BYTES
 from smtpraft.delivery.smtp.attempt_text import AttemptText
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.fallback import ServerFallback
 from smtpraft.delivery.smtp.ownroutes import LOOPED
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, is_turn_over, must_give_way
 from smtpraft.delivery.smtp.session import Server, Timeouts
+from smtpraft.delivery.texts.parts import QueueUnreadable
 from smtpraft.runtime.sandbox import StepFailed, StepKilled
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
 
@@ -96,6 +97,9 @@ class SmtpCourier:
                     await self._work(job)
                 elif self._connection is None or not await self._idle(self._connection):
                     break
+        except QueueUnreadable as failure:
+            self._leave(politely=False)
+            raise failure.error from None
         except BaseException:
             self._leave(politely=False)
             raise
@@ -104,10 +108,6 @@ class SmtpCourier:
     def _run_pipeline(self, connection: SmtpConnection) -> Awaitable[list[Attempt]]:
         """Run the fast path. Overridden for connections in other processes."""
         return Pipeline(self._source, self._queue, connection, self._peer).run()
-
-    def _examined(self, info: MessageInfo, content: Sequence[bytes]) -> Awaitable[MailText]:
-        """Return the text to send. Overridden for connections in other processes."""
-        return examined(content, info.smtputf8, self._source.sandbox, self._source.sign_again)
 
     def _unblock(self) -> bool:
         """Let the destination connect again. Return True if it is going to."""
@@ -149,11 +149,29 @@ class SmtpCourier:
         may_connect = not self._has_hung_up and not self._queue.evidence.has_failures
         if job.is_fast and is_simple(job) and may_connect and self._reusable_connection() is None:
             await self._attempt_first(job)
-        elif self._queue.connections and self._source.texts.is_behind_others(job):  # keep no room for a silent server
-            self._source.wait_for_room(job)
-            await asyncio.sleep(0)  # thousands of such messages may be due
+        elif job.item.info.size_bytes > LARGE_BYTES:
+            await self._attempt_large(job)
         else:
             await self._attempt(job, self._loop.time())
+
+    async def _attempt_large(self, job: Job) -> None:
+        """Like `_attempt`, but set the job aside if large mail has all the connections that it may have."""
+        queue = self._queue
+        if not queue.has_room_for_large(self._loop.time()):
+            self._source.set_aside(job)
+            await asyncio.sleep(0)  # thousands of such messages may be due
+            return
+        queue.large.attempts += 1
+        try:
+            self._return_large_job()
+            await self._attempt(job, self._loop.time())
+        finally:
+            queue.large.attempts -= 1
+            self._return_large_job()
+
+    def _return_large_job(self) -> None:
+        if self._queue.large.waiting and self._queue.return_large_job(self._loop.time()):
+            self._source.kick(self._queue)
 
     async def _attempt_first(self, job: Job) -> None:
         """Like `_attempt`, on a new connection and by the fast path as far as it goes."""
@@ -163,7 +181,7 @@ class SmtpCourier:
         except Exception as error:
             answered: Answered = []
             crowded = await self._handle_error(job, error, job.recipients, answered)
-            await self._end_attempt(job, answered, self._text_of(job), attempt.started, crowded=crowded)
+            await self._end_attempt(job, answered, AttemptText(self._source, job), attempt.started, crowded=crowded)
             return
         attempt.is_first = True
         pipeline = Pipeline(self._source, self._queue, connection, self._peer)
@@ -178,33 +196,20 @@ class SmtpCourier:
         if job.item.info.forwarded is not None:
             pending.sort(key=job.item.info.sender_for)  # a transaction has one sender
         answered: Answered = []
-        text = self._text_of(job, begun)
-        crowded = False
+        text = AttemptText(self._source, job, begun)
+        crowded = is_missing = False
         try:
             await self._transactions(job, text, pending, answered, begun)
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, QueueUnreadable):
             if delivered := _deliveries(answered):
                 self._source.conclude(job, delivered, text.content, self._peer, self._loop.time() - started)
             text.release()
             raise
-        except (GaveWay, MessageNotFound):
-            pass
+        except MessageNotFound:
+            is_missing = True
         except Exception as error:
-            if error is text.read_error:
-                raise
             crowded = await self._handle_error(job, error, pending, answered)
-        await self._end_attempt(job, answered, text, started, crowded=crowded)
-
-    def _text_of(self, job: Job, begun: Attempt | None = None) -> AttemptText:
-        return AttemptText(self._source, job, self._examined, partial(self._gives_way, job), begun)
-
-    def _gives_way(self, job: Job) -> bool:
-        """True if a job that waits for memory should give up its attempt, mostly for another sender's mail."""
-        if self._source.draining or not job.current:
-            return True
-        connection, sender = self._connection, sender_of(job.item.info)
-        site = connection and connection.site
-        return self._queue.has_mail_of_others(sender) or bool(site and site.is_turn_over(lambda other: other == sender))
+        await self._end_attempt(job, answered, text, started, crowded=crowded, is_missing=is_missing)
 
     async def _handle_error(self, job: Job, error: Exception, pending: Sequence[Recipient], answered: Answered) -> bool:
         """Add what `error` means for `pending` to `answered`. Return True if the job only lacks a free connection."""
@@ -228,6 +233,9 @@ class SmtpCourier:
             case Undeliverable(answer=answer):
                 answered += [(recipient, answer) for recipient in pending]
                 self._source.session_worked(self._queue)
+            case TextUnavailable(answer=answer):
+                log.warning("a message waits id=%s reason=%r", job.item.info.id, answer.text)
+                answered += [(recipient, answer) for recipient in pending]
             case StepKilled():
                 answered += [(recipient, KILLED) for recipient in pending]
             case StepFailed():
@@ -241,23 +249,31 @@ class SmtpCourier:
         return crowded
 
     async def _end_attempt(
-        self, job: Job, answered: Answered, text: AttemptText, started: float, *, crowded: bool
+        self,
+        job: Job,
+        answered: Answered,
+        text: AttemptText,
+        started: float,
+        *,
+        crowded: bool,
+        is_missing: bool = False,
     ) -> None:
-        """Report the answers, or give the job back if there are none. Release `text`."""
+        """Report the answers, or give the job back if there are none. Release `text`.
+
+        `is_missing` means that the message was not found in the queue.
+        """
         if self._has_hung_up:
             answered = _deliveries(answered)
         if answered and not text.content and self._may_notify(job, answered):
             try:
                 await text.read()
-            except (GaveWay, MessageNotFound):
+            except (MessageNotFound, TextUnavailable) as error:
+                is_missing = isinstance(error, MessageNotFound)
                 answered = []  # only failures: an attempt keeps its text while it has unreported deliveries
         if answered:
-            job.has_waited_for_room = False
             self._source.conclude(job, answered, text.content, self._peer, self._loop.time() - started)
-        elif isinstance(text.read_error, MessageNotFound) and not job.reported:
+        elif is_missing and not job.reported:
             self._source.doubt(job)
-        elif isinstance(text.read_error, GaveWay) and not job.reported and job.current:
-            self._source.wait_for_room(job)
         else:
             self._source.put_back(job, first=crowded)
         text.release()
@@ -281,7 +297,8 @@ class SmtpCourier:
             if not pending:
                 await asyncio.sleep(0)  # thousands of such messages may be due
                 return
-            info = rewriter.envelope(info, text.content, address)
+            # A notification has at most one part. Its body shows whether it is about a report.
+            info = rewriter.envelope(info, await text.read_all() if info.is_bounce else text.content, address)
         if queue.evidence.has_failures and begun is None and info.forwarded is None:
             sender = job.item.info.sender if self._is_own_at_relay(job) else info.sender
             refusal = queue.evidence.refusal_of(sender, self._loop.time())
@@ -328,7 +345,6 @@ class SmtpCourier:
             if begun is None or begun.stage is Stage.NEW:
                 was_usable = connection.usable
                 await text.prepared()
-                await text.release_spare_room(takes_eight_bit=connection.takes_eight_bit)
                 if was_usable and not connection.usable:  # the server has not waited for that
                     connection, is_reused = await self._ready_connection(fallback.asked), False
             server = connection.server
@@ -484,6 +500,8 @@ class SmtpCourier:
         self._queue.connected()
         if connection.site is not None:
             connection.site.when_wanted(self._queue.wake_idle)
+            self._queue.site_connections_max = connection.site.site.limit
+            self._return_large_job()
         self._source.kick(self._queue)  # the server is up, so more couriers may start
         return connection
 

@@ -29,7 +29,6 @@ from smtpraft.delivery.couriers import Answered
 from smtpraft.delivery.destination import SMALL_BYTES, DestinationQueue, Job
 from smtpraft.delivery.smtp.client import (
     FINAL_DOT,
-    PIECE_BYTES,
     PLAIN_ADDRESS,
     RECIPIENTS_PER_TRANSACTION,
     DotStuffer,
@@ -53,8 +52,6 @@ COPIES_BYTES_MAX: Final = 16 * 1024 * 1024
 ENVELOPE_BYTES_MAX: Final = 2048  # about 50 recipients
 SEALED_TEXT_BYTES_MAX: Final = RECORD_BYTES_MAX - ENVELOPE_BYTES_MAX
 """The end of a text, with its dot, that fits into one TLS record together with the next envelope."""
-
-_NO_TEXT: Final = texts.MailText(())
 
 
 class PipelineSource(Protocol):
@@ -93,7 +90,7 @@ def is_simple(job: Job) -> bool:
 
 
 def _is_small(size_bytes: int, queue: DestinationQueue) -> bool:
-    """True if a text may be held outside `TextMemory`."""
+    """True if a connection may hold the whole text."""
     return size_bytes <= SMALL_BYTES and (
         not queue.destination.mx or size_bytes * queue.all_couriers.used <= COPIES_BYTES_MAX
     )
@@ -130,7 +127,7 @@ def planned_envelope(
     sender: str, recipients: list[str], dsn: DsnRequest | None, form: texts.Form, extensions: Extensions
 ) -> bytes:
     """Return the commands of `EnvelopePlan`, and DATA. Return b"" if a recipient fails before anything is sent."""
-    mail = OutgoingMail("", sender, recipients, _NO_TEXT, bool, bool, dsn)
+    mail = OutgoingMail("", sender, recipients, texts.NO_TEXT, bool, bool, dsn)
     commands = EnvelopePlan(mail, form, extensions, "").commands
     return b"".join(commands) + b"DATA\r\n" if len(commands) == 1 + len(recipients) else b""
 
@@ -196,7 +193,7 @@ class Pipeline:
         self._is_secure = connection.is_secure
         self._extensions = connection.extensions
         self._command_s, self._dot_s = connection.timeouts.command_s, connection.timeouts.dot_s
-        self._end_bytes = SEALED_TEXT_BYTES_MAX - len(FINAL_DOT) if self._is_secure else PIECE_BYTES
+        self._end_bytes = SEALED_TEXT_BYTES_MAX - len(FINAL_DOT) if self._is_secure else texts.PIECE_BYTES
         self._stuffer = DotStuffer()  # a text that ends with CRLF leaves it as new
 
     async def run(self, first: Attempt | None = None) -> list[Attempt]:
@@ -350,7 +347,7 @@ class Pipeline:
         connection, end_bytes = self._connection, self._end_bytes
         while len(attempt.text) > end_bytes and not connection.is_paused:
             text = memoryview(attempt.text)
-            cut = min(PIECE_BYTES, len(text) - end_bytes)
+            cut = min(texts.PIECE_BYTES, len(text) - end_bytes)
             attempt.text = text[cut:]
             connection.write(text[:cut])
         if connection.is_paused:

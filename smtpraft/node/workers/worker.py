@@ -201,9 +201,6 @@ class Deliverer(Protocol):
     async def start(self) -> None:
         """Start serving the node's link for delivery."""
 
-    def configure(self, configuration: Configuration) -> None:
-        """Apply the values of a reload."""
-
     def abort(self) -> None:
         """Drop all outgoing sessions at once."""
 
@@ -302,8 +299,6 @@ class Worker:
         self._server.configure(
             settings, configuration.keys, configuration.certificates, keeps_filters=configuration.keeps_filters
         )
-        if self._deliverer is not None:
-            self._deliverer.configure(configuration)
 
     def _end(self, drain_s: float) -> None:
         if not self._drain_s.done():

@@ -13,18 +13,22 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace as replace_fields
 
-from smtpraft.delivery import couriers, dispatcher, memory, queues
+from smtpraft.config import RouteSettings
+from smtpraft.delivery import couriers, dispatcher, queues
 from smtpraft.delivery.destination import AWAITING_TRIAL_MAX
 from smtpraft.delivery.internet.sites import Sites
 from smtpraft.delivery.poison.guard import PoisonGuard
-from smtpraft.delivery.smtp import pipeline
+from smtpraft.delivery.routes import routes_of
+from smtpraft.delivery.smtp import courier, pipeline
+from smtpraft.delivery.texts import memory, parts, stored
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from tests.integration.delivery.failing_sandbox import Scripted
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.integration.delivery.office import NotifyingQueue
 from tests.rig.ports import reserved_port
-from tests.rig.servers.smtp_server import EXTENSIONS, HANG, OK, Sink
+from tests.rig.servers.smtp_server import DISCONNECT, EXTENSIONS, HANG, OK, Sink
 
 pytestmark = pytest.mark.virtual_time
 
@@ -64,11 +68,11 @@ def text_of(size_bytes):
 async def site(rig, monkeypatch):
     monkeypatch.setattr(queues, "COURIERS_MAX", COURIERS)
     monkeypatch.setattr(dispatcher, "BEGIN_PAUSE_S", 0.2)
-    monkeypatch.setattr(memory, "TEXTS_BYTES_MAX", TEXTS_BYTES)
-    monkeypatch.setattr(memory, "TINY_BYTES", 100)
-    monkeypatch.setattr(memory, "SMALL_BYTES", SMALL)
-    monkeypatch.setattr(memory, "MEDIUM_BYTES", MEDIUM)
-    monkeypatch.setattr(memory, "CONVERTIBLE_BYTES", MEDIUM)
+    monkeypatch.setattr(stored, "WHOLE_BYTES_MAX", TEXTS_BYTES)
+    monkeypatch.setattr(stored, "SHORT_BYTES_MAX", SMALL)
+    monkeypatch.setattr(parts, "CACHE_BYTES_MAX", TEXTS_BYTES)
+    monkeypatch.setattr(memory, "UNCOUNTED_BYTES_MAX", 100)
+    monkeypatch.setattr(courier, "LARGE_BYTES", MEDIUM)
     monkeypatch.setattr(pipeline, "SMALL_BYTES", SMALL)
     monkeypatch.setattr(pipeline, "COPIES_BYTES_MAX", 10 * SMALL)
     rig.queue = NotifyingQueue()
@@ -111,7 +115,7 @@ async def assert_others_do_not_wait(site, rng, *, uses_store):
         assert {info.recipients[0].address for info in infos} <= site.arrived().keys(), (login, domain, size_bytes)
         assert len(site.delivery._dispatcher.couriers) <= COURIERS
         assert site.delivery.loaded <= 2 * LOADED
-        assert site.delivery.message_bytes <= (2 * TEXTS_BYTES + memory.LARGE_TEXTS_MAX * LARGE) / 2
+        assert site.delivery.message_bytes <= TEXTS_BYTES
 
 
 async def assert_all_arrives_once(site):
@@ -162,7 +166,7 @@ async def test_a_silent_server_in_each_batch_does_not_stop_a_list(site):
 
 @pytest.mark.parametrize("end", [b"", EIGHT_BIT], ids=["ASCII", "8-bit"])
 @pytest.mark.parametrize("logins", ["aaaaa", "abcde"])
-async def test_a_domain_that_hangs_leaves_memory_for_large_mail_to_others(site, logins, end):
+async def test_a_domain_that_hangs_does_not_stop_large_mail_to_others(site, logins, end):
     for login in logins:
         site.send(login, ["0.stuck"], LARGE, end)
     await asyncio.sleep(3)
@@ -170,71 +174,79 @@ async def test_a_domain_that_hangs_leaves_memory_for_large_mail_to_others(site, 
     await site.sinks["quick"].wait_received(1, PATIENCE_S)
 
 
-@pytest.mark.parametrize(("end", "extensions"), [(EIGHT_BIT, ()), (LONG_LINE, EXTENSIONS)], ids=["8-bit", "long line"])
-async def test_a_large_text_leaves_room_for_its_conversion_and_for_other_senders(site, end, extensions):
-    site.sinks["stuck"].extensions = extensions
-    infos = [site.send(login, ["0.stuck"], LARGE, end) for login in "abcde"]
+@pytest.mark.parametrize(
+    ("end", "extensions"), [(b"", ()), (EIGHT_BIT, ()), (LONG_LINE, EXTENSIONS)], ids=["as it is", "8-bit", "long line"]
+)
+async def test_large_texts_at_slow_servers_delay_neither_each_other_nor_their_senders_other_mail(site, end, extensions):
+    site.sinks["slow"].extensions, site.sinks["slow"].delay_s = extensions, {"dot": 20.0}
+    for number in range(24):
+        site.send("shop", [f"{number}.slow"], LARGE, end)
     await asyncio.sleep(3)
-    assert site.delivery.message_bytes == infos[0].size_bytes
-    site.send("anna", ["0.quick"], LARGE, end)
+    site.send("shop", ["0.quick"], MEDIUM, end)
     await site.sinks["quick"].wait_received(1, PATIENCE_S)
+    await site.sinks["slow"].wait_received(24, 20)
     await assert_all_arrives_once(site)
 
 
-async def test_a_large_text_that_is_being_converted_keeps_its_room_when_an_8_bit_server_answers(site):
-    site.sinks["stuck"].extensions = ()
-    site.sinks["quick"].delay_s = {"connect": 1.0, "dot": 2.0}
-    first = site.send("shop", ["0.stuck", "0.quick"], LARGE, EIGHT_BIT)
-    await site.sinks["quick"].wait_received(1, 5)
-    site.send("shop", ["1.stuck"], LARGE, EIGHT_BIT)
-    await asyncio.sleep(3)
-    assert site.delivery.message_bytes == first.size_bytes
+@pytest.mark.parametrize("kind", ["store", "provider"])
+async def test_large_mail_leaves_its_destination_a_connection_for_notes(site, kind):
+    sink = site.sinks[kind]
+    sink.delay_s = {"dot": 20.0}
+    for _ in range(30):
+        site.send("shop", [f"0.{kind}"], LARGE)
+    for _ in range(3):
+        await asyncio.sleep(25)
+        note = site.send("shop", [f"0.{kind}"], 100).recipients[0].address
+        await sink.wait(lambda note=note: any(note.encode() in each.got for each in sink.sessions), PATIENCE_S)
     await assert_all_arrives_once(site)
 
 
-async def test_large_texts_that_meet_a_7_bit_server_late_leave_room_for_other_senders(site):
-    site.sinks["stuck"].extensions, site.sinks["stuck"].delay_s = (), {"connect": 1.0}
-    site.sinks["quick"].delay_s = {"dot": 2.0}
-    for number in range(3):
-        site.send("shop", [f"{number}.stuck", f"{number}.quick"], LARGE, EIGHT_BIT)
-    await asyncio.sleep(3)
-    site.send("anna", ["0.store"], LARGE)
-    await site.sinks["store"].wait_received(1, PATIENCE_S)
-    await assert_all_arrives_once(site)
+async def test_senders_of_large_mail_take_turns_at_a_destination(site):
+    for _ in range(60):
+        site.send("shop", ["0.store"], LARGE)
+    await asyncio.sleep(0.3)
+    annas = [site.send("anna", ["0.store"], LARGE).recipients[0].address for _ in range(6)]
+    await site.sinks["store"].wait_received(30)
+    assert set(annas) <= site.arrived().keys()
 
 
-async def test_mail_that_waits_for_memory_gives_up_its_connections_and_does_not_call_again(site):
-    for number in range(3):
-        site.send("shop", [f"{number}.stuck"], LARGE)
-    await asyncio.sleep(1)
-    site.send("shop", [f"{number}.provider" for number in range(10)], LARGE)
-    await asyncio.sleep(25)
-    provider = site.sinks["provider"]
-    assert (provider.open_sessions, provider.received) == (0, [])
-    assert len(provider.sessions) <= 10
-    await assert_all_arrives_once(site)
-
-
-async def test_mail_that_has_waited_for_memory_arrives_although_its_room_expires_before_each_greeting(
-    site, monkeypatch
-):
-    monkeypatch.setattr(memory, "KEPT_S", 10.0)
-    site.sinks["slow"].delay_s = {"connect": 12.0, "dot": 15.0}
-    for number in range(12):
-        site.send("shop", [f"{number}.slow"], LARGE)
-    await site.sinks["slow"].wait_received(12, 200)
-    await assert_all_arrives_once(site)
-
-
-async def test_silent_servers_get_no_room_while_their_senders_other_mail_waits_for_memory(site):
-    site.sinks["slow"].delay_s = {"dot": 8.0}
-    for number in range(4):
-        site.send("shop", [f"{number}.slow"], LARGE)
-    await asyncio.sleep(6)
-    for number in range(18):
-        site.send("shop", [f"{number}.mute"], LARGE)
-    await asyncio.sleep(20)
-    assert (len(site.sinks["slow"].received), site.delivery.message_bytes) == (4, 0)
+@pytest.mark.parametrize("event", ["nothing", "deleted", "suspended", "outage", "rerouted", "stop"])
+async def test_thousands_of_large_jobs_are_set_aside_once_and_none_is_forgotten(rig, monkeypatch, event):
+    monkeypatch.setattr(courier, "LARGE_BYTES", 10)
+    monkeypatch.setattr(pipeline, "SMALL_BYTES", 10)
+    count = 1500 if event in ("nothing", "rerouted", "stop") else 100
+    async with Sink(delay_s={"dot": 1.0}) as first, Sink() as second, rig.deliver(("*", first.url)) as delivery:
+        set_aside, calls = delivery.set_aside, []
+        delivery.set_aside = lambda job: (calls.append(job), set_aside(job))
+        infos = [rig.queue.accept([f"u{number}@example.org"]) for number in range(count)]
+        await asyncio.sleep(2.5)
+        [queue] = delivery.destinations
+        assert (queue.large.attempts, len(queue.large.waiting)) == (6, count - 18)
+        if event == "deleted":
+            for info in infos[18:-1]:
+                rig.queue.delete(info)
+            count = 19
+        elif event == "suspended":
+            queue.suspended = True
+            await asyncio.sleep(60)
+            queue.suspended = False
+            delivery.kick(queue)
+        elif event == "outage":
+            first.rule = lambda stage, said: OK if stage == "dot" else DISCONNECT
+            await asyncio.sleep(60)
+            assert all(info.recipients[0].attempts for info in rig.queue.infos.values())
+            first.rule = lambda stage, said: OK
+        elif event == "rerouted":
+            settings = replace_fields(delivery.settings, routes=[RouteSettings("*", second.url)])
+            delivery.configure(settings, routes_of(settings, "", ()))
+        elif event == "stop":
+            await delivery.drain(10)
+            assert (len(first.received), delivery.is_delivering()) == (18, False)
+            return
+        await rig.queue.wait_empty(count / 6 + 120)
+    assert len(first.received) + len(second.received) == count
+    if event != "outage":  # each retry counts too
+        assert max(Counter(job.queue for job in calls).values()) <= len(infos)
 
 
 @pytest.fixture
@@ -244,7 +256,7 @@ def all_is_suspect(rig, monkeypatch):
     monkeypatch.setattr(PoisonGuard, "accepted", lambda self, message: None)
 
 
-async def test_trial_runs_that_wait_for_their_senders_memory_do_not_close_the_destination(all_is_suspect, site):
+async def test_trial_runs_of_large_mail_do_not_close_the_destination(all_is_suspect, site):
     for number in range(3):
         site.send("shop", [f"{number}.stuck"], LARGE)
     await asyncio.sleep(3)
@@ -256,11 +268,9 @@ async def test_trial_runs_that_wait_for_their_senders_memory_do_not_close_the_de
     await assert_all_arrives_once(site)
 
 
-async def test_large_suspect_mail_for_a_maildir_does_not_wait_for_room_that_is_kept_for_it(
-    all_is_suspect, rig, tmp_path, monkeypatch
-):
-    monkeypatch.setattr(memory, "SMALL_BYTES", SMALL)
-    monkeypatch.setattr(memory, "MEDIUM_BYTES", MEDIUM)
+async def test_trial_runs_and_a_maildir_share_the_memory_for_whole_texts(all_is_suspect, rig, tmp_path, monkeypatch):
+    monkeypatch.setattr(stored, "WHOLE_BYTES_MAX", LARGE)
+    monkeypatch.setattr(memory, "UNCOUNTED_BYTES_MAX", 100)
     monkeypatch.setattr(couriers, "BATCH_BYTES_MAX", MEDIUM)
 
     async def slow_trial(step, argument, blocks):
@@ -271,14 +281,14 @@ async def test_large_suspect_mail_for_a_maildir_does_not_wait_for_room_that_is_k
     async with rig.deliver(("*", f"maildir:{tmp_path}/mail")):
         for _ in range(20):
             rig.queue.put("sender@bounces.net", ["u@example.org"], text_of(LARGE), auth="shop")
-        await rig.queue.wait(lambda: not rig.queue.infos, memory.KEPT_S / 2)
+        await rig.queue.wait(lambda: not rig.queue.infos, 15)
     assert len(list(tmp_path.glob("mail/**/new/*"))) == 20
 
 
-async def test_mail_that_has_waited_for_memory_goes_on_at_full_speed(site):
+async def test_large_mail_that_was_set_aside_goes_on_at_full_speed(site):
     for login in ["shop"] * 60 + ["anna"] * 10:
         site.send(login, ["0.store"], LARGE)
-    await site.sinks["store"].wait_received(70, 70 * 0.2 / 2 + PATIENCE_S)  # two at a time
+    await site.sinks["store"].wait_received(70, 70 * 0.2 / 6 + PATIENCE_S)  # six at a time
 
 
 async def test_silent_domains_do_not_stop_their_senders_mail_to_a_working_one(site):
@@ -301,7 +311,7 @@ async def test_idle_connections_give_their_couriers_to_domains_that_wait(site):
     assert len(site.arrived()) == COURIERS
 
 
-async def test_a_text_is_not_in_memory_without_a_session_and_only_once_with_many(site, rig):
+async def test_a_text_is_not_in_memory_without_a_session_and_only_once_with_many(site):
     site.send("shop", [f"{number}.mute" for number in range(10)], LARGE)
     await asyncio.sleep(2)
     assert (site.sinks["mute"].open_sessions, site.delivery.message_bytes) == (10, 0)
@@ -309,16 +319,11 @@ async def test_a_text_is_not_in_memory_without_a_session_and_only_once_with_many
     await asyncio.sleep(2)
     assert ["DATA" in session.commands for session in site.sinks["stuck"].sessions] == [True] * 10
     assert site.delivery.message_bytes == info.size_bytes
-    if rig.has_worker:
-        assert len(rig._service._texts) == 1
-        await assert_all_arrives_once(site)
-        assert not rig._service._texts
+    await assert_all_arrives_once(site)
 
 
-async def test_a_text_is_converted_once_for_all_domains(site, rig):
+async def test_a_text_is_converted_once_for_all_domains(site):
     sandbox = site.delivery.sandbox = Scripted()
-    if rig.has_worker:
-        rig._service._sandbox = sandbox
     site.send("shop", [f"{number}.slow" for number in range(10)], end=LONG_LINE)
     await site.sinks["slow"].wait_received(10, 60)
     assert sandbox.steps == {"conversion": 1}

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from smtpraft.delivery.large_mail import SPARE_CONNECTIONS
 from smtpraft.spool.types import RecipientState
 from tests.rig.parts.delivery import A, DeliveryRig
 from tests.rig.ports import reserved_port
@@ -172,7 +173,7 @@ async def test_large_messages_that_hang_at_one_destination_leave_memory_for_anot
     ):
         for _ in range(20):
             rig.queue.accept(["a@stuck.example"], body)
-        await stuck.wait(lambda: sum("DATA" in session.commands for session in stuck.sessions) == 3)
+        await stuck.wait(lambda: sum("DATA" in session.commands for session in stuck.sessions) == 8 - SPARE_CONNECTIONS)
         for _ in range(5):
             rig.queue.accept([A], body)
             rig.queue.accept([A])

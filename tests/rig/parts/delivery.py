@@ -8,7 +8,7 @@ import os
 import random
 import socket
 import traceback
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from email.message import Message
 from functools import partial
@@ -50,6 +50,7 @@ def new_delivery(settings: DeliverySettings, **services: Any) -> Delivery:
         "sandbox": InProcess(),
         "grace_left_s": lambda lifetime_s: 0.0,
         "loaded_max": LOADED_MAX,
+        "free_bytes_min": 0,
     }
     return Delivery(settings, DeliveryServices(**defaults | services))
 
@@ -118,16 +119,11 @@ class DeliveryRig:
     async def _worker_network(self, settings: DeliverySettings) -> WorkerNetwork:
         """Return the network of a node with one worker, whose end of the link runs on this loop."""
 
-        async def sign_again(original: Sequence[bytes], converted: Sequence[bytes]) -> Sequence[bytes]:
-            return converted if self.signer is None else await self.signer.signed_again(original, converted)
-
         def clock() -> float:
             return passed_s() + self.permits_ahead_s
 
         async def serve(line: socket.socket, permits_fd: int) -> None:
-            self._service = OutgoingService(
-                permits_fd, self.sandbox or InProcess(), sign_again, read_permits=partial(PermitReader, clock=clock)
-            )
+            self._service = OutgoingService(permits_fd, read_permits=partial(PermitReader, clock=clock))
             await asyncio.get_running_loop().create_unix_connection(lambda: self._service, sock=line)
 
         self._permits = Permits(lambda: LEASE_S * self.node.lease, lambda: LEASE_S * self.node.contact, clock=clock)

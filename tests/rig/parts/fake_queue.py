@@ -13,6 +13,7 @@ from smtpraft.spool import commands
 from smtpraft.spool.types import (
     TIME_MAX_MS,
     Announced,
+    BodyPart,
     Changes,
     DsnRequest,
     FastMessage,
@@ -196,6 +197,10 @@ class FakeQueue:
             raise MessageNotFound(name)
         return self.bodies[name]
 
+    async def body_part(self, message: MessageId, part: BodyPart) -> bytes:
+        """A part's `offset` is its place in `bodies`."""
+        return (await self.body(message))[part.offset]
+
     def body_in_memory(self, message: MessageInfo) -> list[bytes] | None:
         body = self.bodies[message.id] if self.in_memory and message.id in self.infos else []
         return body if len(body) == 1 else None
@@ -261,7 +266,7 @@ class FakeQueue:
             client_host="192.0.2.1",
             helo="client.example",
             auth="",
-            parts=(),
+            parts=tuple(BodyPart(self._index << 32 | place, place, len(block)) for place, block in enumerate(blocks)),
             dsn=dsn,
             forwarded=forwarded,
         )

@@ -2,10 +2,12 @@
 
     node                                                  worker
     Schedule, limits, outages, blame, sites, caches
-    `sessions`   SmtpCourier, on stand-ins of sessions     `service`   SmtpConnection, TLS, conversion, DNS queries
+    `sessions`   SmtpCourier, on stand-ins of sessions     `service`   SmtpConnection, TLS, DNS queries
                  │                                        `fastpath`  Pipeline
     `links`      └──────────────── `calls` ───────────────┘
     `permits`    the lease and the messages that may be completed, in shared memory
+
+The node reads and converts texts. A worker asks for a long text piece by piece, as fast as its server takes them.
 
 A worker has no state that the node depends on, so any worker can serve any destination, and its death loses nothing.
 

@@ -3,15 +3,16 @@
     node → worker                                         worker → node
     `Setup`     the first frame
     `Open`      a session, named by the call's number     `CallResult` with `Opened`
-    `Transact`  one transaction, on the slow path         `CallResult` with `Sent`
+    `Transact`  one transaction, on the slow path         `CallResult` with `Wanted`, as often as needed, or `Sent`
+    `TextPiece` of a long text, for each `Wanted`
     `Offer`     a message for the fast path               `Delivered`, `Returned`, or `PipelineLeft` for all offered
     `Cut`       a session's connection
     `Close`     a session, also one that is being opened  `Broken`: an idle session has ended
     `Ask`       the name servers                          `CallResult` with a `DnsAnswer`
     `Fetch`     an MTA-STS policy                         `CallResult` with a `Policy`
 
-Each is a CALL frame (`smtp.workers.frames`) in MessagePack. A message's content precedes its `Transact` or `Offer` in
-CONTENT frames, `ticket u64 | block`, and is not encoded. That of a `Transact` serves later ones too, until `Forget`.
+Each is a CALL frame (`smtp.workers.frames`) in MessagePack. A message's content precedes its `Offer` in CONTENT
+frames, `ticket u64 | block`, and is not encoded.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import RecipientResult
 from smtpraft.delivery.smtp.client import Stage
 from smtpraft.delivery.smtp.login import Login
-from smtpraft.delivery.smtp.session import Server
+from smtpraft.delivery.smtp.session import Extensions, Server
 from smtpraft.delivery.tls.requirements import TlsRequirements
 from smtpraft.node.workers.frames import FrameKind, encode
 from smtpraft.runtime.frames import frame
@@ -56,7 +57,7 @@ class Open(_Frame, frozen=True):
 
 
 class Transact(_Frame, frozen=True):
-    """A call of `SmtpConnection.send`."""
+    """A call of `SmtpConnection.send_form`."""
 
     number: int
     session: int
@@ -65,18 +66,20 @@ class Transact(_Frame, frozen=True):
     sender: str
     recipients: list[str]
     dsn: DsnRequest | None
-    smtputf8: bool
-    taken_unchanged: bool | None
+    blocks: list[bytes]
+    size_bytes: int
+    eight_bit: bool
+    utf8_header: bool
+    """These four are the `Form`. The worker asks for what follows `blocks`."""
     stage: Stage
     unsent: bytes
-    text: int = 0
-    """The ticket with which the content was sent."""
 
 
-class Forget(_Frame, frozen=True):
-    """No further `Transact` will name this text."""
+class TextPiece(_Frame, frozen=True):
+    """The answer to `Wanted`. If the node cannot read the piece, it cuts and closes the session instead."""
 
-    text: int
+    session: int
+    data: bytes
 
 
 class Offer(_Frame, frozen=True):
@@ -125,7 +128,6 @@ class ConnectionFacts(msgspec.Struct, array_like=True, frozen=True):
 
     usable: bool
     allows_fast_path: bool
-    takes_eight_bit: bool
     messages: int
 
 
@@ -138,24 +140,29 @@ class Opened(msgspec.Struct, array_like=True, frozen=True):
     """What the worker has added to `TlsClient.results` since its last `Opened`."""
     greeted_by: str = ""
     security: str = ""
+    extensions: Extensions = Extensions()
 
 
-class Sent(msgspec.Struct, array_like=True, frozen=True):
-    """The result of `Transact`."""
+class Wanted(_Frame, frozen=True):
+    """A call of `Form.rest`. It is an interim result of `Transact`: the next result follows the `TextPiece`."""
+
+    offset: int
+
+
+class Sent(_Frame, frozen=True):
+    """The last result of `Transact`."""
 
     state: ConnectionFacts
     answers: list[RecipientResult]
-    taken_unchanged: bool | None
+    transmitted: bool
 
 
 class CallError(enum.Enum):
     """The exception that ended a call."""
 
     ABANDONED = enum.auto()
-    STEP_FAILED = enum.auto()
     LOOKUP_FAILED = enum.auto()
     BUG = enum.auto()
-    STEP_KILLED = enum.auto()
 
 
 class CallResult(_Frame, frozen=True):
@@ -200,7 +207,7 @@ class Broken(_Frame, frozen=True):
     session: int
 
 
-ToWorker = Setup | Open | Transact | Forget | Offer | Cut | Close | Ask | Fetch
+ToWorker = Setup | Open | Transact | TextPiece | Offer | Cut | Close | Ask | Fetch
 ToNode = CallResult | Delivered | Returned | PipelineLeft | Broken
 
 decode_in_worker: Final = msgspec.msgpack.Decoder(ToWorker).decode

@@ -20,9 +20,7 @@ from smtpraft.spool.types import MessageInfo
 
 def state_of(connection: SmtpConnection) -> calls.ConnectionFacts:
     """Return what the node needs to know about `connection`."""
-    return calls.ConnectionFacts(
-        connection.usable, connection.allows_fast_path, connection.takes_eight_bit, connection.messages
-    )
+    return calls.ConnectionFacts(connection.usable, connection.allows_fast_path, connection.messages)
 
 
 class OfferedJobs:
@@ -116,9 +114,7 @@ class OfferedJobs:
         connection = self._connection
         # Not `usable`: the replies to the next message's envelope may be waiting.
         is_open = not (connection.is_broken or connection.is_spent)
-        state = calls.ConnectionFacts(
-            is_open, connection.allows_fast_path, connection.takes_eight_bit, connection.messages
-        )
+        state = calls.ConnectionFacts(is_open, connection.allows_fast_path, connection.messages)
         self._tell(calls.Delivered(self._session, self._forget(job), answers, seconds, state))
 
     def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:

@@ -142,6 +142,7 @@ class WorkerNetwork:
                 connection.quit()
                 raise
             connection.greeted_by, connection.security = opened.greeted_by, opened.security
+            connection.extensions = opened.extensions
             connection.take_state(opened.state)
             return connection
 

@@ -15,7 +15,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from smtpraft.delivery.attempt import MAIL, Abandoned, DestinationFailed, OutgoingMail, gone
-from smtpraft.delivery.content.text import MailText, SignAgain, examined
+from smtpraft.delivery.content.text import NO_TEXT, Form
 from smtpraft.delivery.smtp.client import SmtpConnection, Stage
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
@@ -27,7 +27,6 @@ from smtpraft.node.workers.outgoing.links import LookupFailed
 from smtpraft.node.workers.outgoing.permits import PermitReader
 from smtpraft.runtime.frames import FrameError
 from smtpraft.runtime.link import Link
-from smtpraft.runtime.sandbox import Sandbox, StepFailed, StepKilled
 from smtpraft.runtime.tasks import Tasks
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
@@ -43,36 +42,19 @@ class _Session:
         self.task: asyncio.Task[None] | None = None
         self.connection: SmtpConnection | None = None
         self.offered: OfferedJobs | None = None
-
-
-class _SharedText:
-    """A message for all sessions that send it now."""
-
-    def __init__(self, content: list[bytes]) -> None:
-        self.content = content
-        self.lock = asyncio.Lock()
-        self.examined: MailText | None = None
+        self.piece: asyncio.Future[bytes] | None = None
+        """Set while the session waits for a `TextPiece`."""
 
 
 class OutgoingService(Link):
     """Serves the calls of one node."""
 
-    def __init__(
-        self,
-        permits_fd: int,
-        sandbox: Sandbox,
-        sign_again: SignAgain,
-        *,
-        read_permits: Callable[[int, int], PermitReader] = PermitReader,
-    ) -> None:
+    def __init__(self, permits_fd: int, *, read_permits: Callable[[int, int], PermitReader] = PermitReader) -> None:
         super().__init__(asyncio.get_running_loop())
         self._permits_fd = permits_fd
         self._read_permits = read_permits
-        self._sandbox = sandbox
-        self._sign_again = sign_again
         self._sessions: dict[int, _Session] = {}
         self._contents: dict[int, list[bytes]] = {}
-        self._texts: dict[int, _SharedText] = {}
         self._tasks = Tasks(log, vital=True, on_failure=lambda *_: self.abort())  # the node replaces the worker
         self._tls_reported: Counter[str] = Counter()
         self._parsing = asyncio.Lock()
@@ -94,13 +76,12 @@ class OutgoingService(Link):
             case calls.Offer():
                 self._offer(call, self._contents.pop(call.ticket, []))
             case calls.Transact():
-                if call.text not in self._texts:
-                    self._texts[call.text] = _SharedText(self._contents.pop(call.text, []))
-                shared = self._texts[call.text]
-                if (session := self._sessions.get(call.session)) is not None:  # `Close` may pass a large message
-                    session.task = self._start(self._answer(call.number, partial(self._send, session, call, shared)))
-            case calls.Forget():
-                del self._texts[call.text]
+                session = self._sessions[call.session]
+                session.task = self._start(self._answer(call.number, partial(self._send, session, call)))
+            case calls.TextPiece():
+                piece = self._sessions[call.session].piece
+                assert piece is not None
+                piece.set_result(call.data)
             case calls.Open():
                 session = self._sessions[call.number] = _Session()
                 session.task = self._start(self._answer(call.number, partial(self._open, session, call)))
@@ -135,7 +116,6 @@ class OutgoingService(Link):
             self._close(number, politely=False)
         self._tasks.cancel()
         self._contents.clear()
-        self._texts.clear()
         self._ended.set()
 
     def _tell(self, event: calls.ToNode) -> None:
@@ -149,10 +129,6 @@ class OutgoingService(Link):
             result = calls.CallResult(number, encode(await work()))
         except Abandoned:
             result = calls.CallResult(number, b"", calls.CallError.ABANDONED)
-        except StepKilled as error:
-            result = calls.CallResult(number, b"", calls.CallError.STEP_KILLED, str(error))
-        except StepFailed as error:
-            result = calls.CallResult(number, b"", calls.CallError.STEP_FAILED, str(error), error.details)
         except LookupFailed as error:
             result = calls.CallResult(number, b"", calls.CallError.LOOKUP_FAILED, _printable(str(error)))
         except Exception:
@@ -180,42 +156,43 @@ class OutgoingService(Link):
         session.offered = OfferedJobs(call.number, connection, self._setup.settings, self._permits, self._tell)
         self._watch(call.number, connection)
         results = self._new_tls_results()
-        return calls.Opened(state_of(connection), None, results, connection.greeted_by, connection.security)
+        return calls.Opened(
+            state_of(connection), None, results, connection.greeted_by, connection.security, connection.extensions
+        )
 
     def _new_tls_results(self) -> dict[str, int]:
         before, self._tls_reported = self._tls_reported, Counter(self._tls.results)
         return dict(self._tls_reported - before)
 
-    async def _send(self, session: _Session, call: calls.Transact, shared: _SharedText) -> calls.Sent:
+    async def _send(self, session: _Session, call: calls.Transact) -> calls.Sent:
         connection = session.connection
         assert connection is not None
-        connection.lost = None
-        try:
-            return await self._transact(connection, call, shared)
-        except StepFailed:  # the session stays open, and no `Sent` reports its state
-            if not connection.usable:
-                self._tell(calls.Broken(call.session))
-            raise
-        finally:
-            self._watch(call.session, connection)
-
-    async def _transact(self, connection: SmtpConnection, call: calls.Transact, shared: _SharedText) -> calls.Sent:
-        async with shared.lock:
-            if shared.examined is None:
-                shared.examined = await examined(shared.content, call.smtputf8, self._sandbox, self._sign_again)
-        text = shared.examined.shared()
-        text.taken_unchanged = call.taken_unchanged
         if call.stage is Stage.NEW and not connection.usable:
             # The call has crossed `Broken`. A reply that nobody asked for must not pass for the reply to MAIL.
             connection.abort()
             answers = [gone(f"{connection.peer}: lost connection before {MAIL}", MAIL)] * len(call.recipients)
-        else:
-            may_send = partial(self._permits.may_send, call.ticket)
-            mail = OutgoingMail(
-                call.id, call.sender, call.recipients, text, may_send, self._permits.in_contact, call.dsn
-            )
-            answers = await connection.send(mail, call.stage, call.unsent)
-        return calls.Sent(state_of(connection), answers, text.taken_unchanged)
+            return calls.Sent(state_of(connection), answers, transmitted=False)
+        may_send = partial(self._permits.may_send, call.ticket)
+        mail = OutgoingMail(
+            call.id, call.sender, call.recipients, NO_TEXT, may_send, self._permits.in_contact, call.dsn
+        )
+        is_whole = sum(map(len, call.blocks)) == call.size_bytes
+        rest = None if is_whole else partial(self._ask_for_piece, session, call.number)
+        form = Form(call.blocks, call.size_bytes, call.eight_bit, call.utf8_header, rest)
+        connection.lost = None
+        try:
+            answers = await connection.send_form(mail, form, call.stage, call.unsent)
+        finally:
+            self._watch(call.session, connection)
+        return calls.Sent(state_of(connection), answers, connection.transmitted)
+
+    async def _ask_for_piece(self, session: _Session, number: int, offset: int) -> bytes:
+        session.piece = self._loop.create_future()
+        self._tell(calls.CallResult(number, encode(calls.Wanted(offset))))
+        try:
+            return await session.piece
+        finally:
+            session.piece = None
 
     def _offer(self, call: calls.Offer, content: list[bytes]) -> None:
         session = self._sessions[call.session]

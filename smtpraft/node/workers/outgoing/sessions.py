@@ -1,7 +1,7 @@
 """The node's stand-ins for sessions in a worker, and the `SmtpCourier` that delivers over them.
 
-The node parses no message text here, and no reply: it gets each recipient's `RecipientResult`. If the worker ends, its
-jobs go back to the schedule without a result, and their messages become suspect (`delivery.poison.guard`).
+The node parses no reply here: it gets each recipient's `RecipientResult`. If the worker ends, its jobs go
+back to the schedule without a result, and their messages become suspect (`delivery.poison.guard`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.delivery.attempt import OutgoingMail, RecipientResult, RemoteHost
-from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.content.text import Form
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.smtp.attempt_text import AttemptText
@@ -27,7 +27,6 @@ from smtpraft.node.workers.outgoing import calls
 from smtpraft.node.workers.outgoing.links import Event, OutgoingLink, WorkerLost
 from smtpraft.node.workers.outgoing.permits import OFFERED_MAX, Permits
 from smtpraft.runtime.frames import FrameError
-from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.types import MessageInfo, Recipient
 
 log = logging.getLogger("smtpraft.node.outgoing.sessions")
@@ -36,18 +35,7 @@ ALONE_FROM: Final = 2
 """Messages that have lost this many workers are sent one at a time, so that the others do not share the blame."""
 ALONE_WAIT_S: Final = 10.0  # the message before may be at a server that does not answer
 
-_decode_sent: Final = msgspec.msgpack.Decoder(calls.Sent).decode
-
-
-class UnreadText(MailText):
-    """A message that the worker will examine. Only `blocks`, `smtputf8` and `taken_unchanged` may be used."""
-
-    __slots__ = ("smtputf8",)
-
-    def __init__(self, content: Sequence[bytes], smtputf8: bool) -> None:
-        super().__init__(())
-        self.blocks = content
-        self.smtputf8 = smtputf8
+_decode_progress: Final = msgspec.msgpack.Decoder(calls.Wanted | calls.Sent).decode
 
 
 class RemoteConnection(SmtpConnection):
@@ -61,7 +49,7 @@ class RemoteConnection(SmtpConnection):
         self.stops = 0
         """How often the worker has left the fast path."""
         self.pipeline: RemotePipeline | None = None
-        self._is_usable = self._allows_fast_path = self._takes_eight_bit = False
+        self._is_usable = self._allows_fast_path = False
         link.sessions[self.number] = self
 
     @property
@@ -72,49 +60,52 @@ class RemoteConnection(SmtpConnection):
     def allows_fast_path(self) -> bool:
         return self._allows_fast_path
 
-    @property
-    def takes_eight_bit(self) -> bool:
-        return self._takes_eight_bit
-
     def take_state(self, state: calls.ConnectionFacts) -> None:
         """Adopt the state that the worker has reported."""
         self._is_usable, self._allows_fast_path, self.messages = state.usable, state.allows_fast_path, state.messages
-        self._takes_eight_bit = state.takes_eight_bit
 
-    async def send(
-        self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b""
+    async def send_form(
+        self, transaction: OutgoingMail, form: Form, stage: Stage = Stage.NEW, unsent: bytes = b""
     ) -> list[RecipientResult]:
-        """As `SmtpConnection.send`. Also raises WorkerLost."""
-        text, link = transaction.text, self.link
-        assert isinstance(text, UnreadText)
+        """As `SmtpConnection.send_form`. Also raises WorkerLost."""
         ticket = self.permits.issue(transaction.id, valid=transaction.may_send())
         self.in_transaction = True
         try:
             call = calls.Transact(
-                link.calls.new_number(),
+                self.link.calls.new_number(),
                 self.number,
                 ticket,
                 transaction.id,
                 transaction.sender,
                 list(transaction.recipients),
                 transaction.dsn,
-                text.smtputf8,
-                text.taken_unchanged,
+                list(form.blocks),
+                form.size_bytes,
+                form.eight_bit,
+                form.utf8_header,
                 stage,
                 unsent,
             )
-            sent = _decode_sent(await link.transact(call, text.blocks))
-        except StepFailed:
-            raise  # nothing of the message was sent
+            self.link.tell(call)
+            sent = await self._supply_pieces(call.number, form)
         except BaseException:
             self.abort()
             raise
         finally:
             self.in_transaction = False
             self.permits.release(transaction.id, ticket)
-        text.taken_unchanged = sent.taken_unchanged
+        self.transmitted = sent.transmitted
         self.take_state(sent.state)
         return sent.answers
+
+    async def _supply_pieces(self, number: int, form: Form) -> calls.Sent:
+        """Read the pieces that the worker asks for, until the transaction has ended."""
+        while True:
+            progress: calls.Wanted | calls.Sent = _decode_progress(await self.link.wait_result(number))
+            if isinstance(progress, calls.Sent):
+                return progress
+            assert form.rest is not None
+            self.link.tell(calls.TextPiece(self.number, await form.rest(progress.offset)))
 
     def quit(self) -> None:
         self._broken = "closed"
@@ -308,9 +299,6 @@ class RemoteSmtpCourier(SmtpCourier):
         super()._leave(politely=politely)
         if connection is not None:
             connection.quit()  # also after `abort`
-
-    async def _examined(self, info: MessageInfo, content: Sequence[bytes]) -> MailText:
-        return UnreadText(content, info.smtputf8)
 
     async def _transactions(
         self,

@@ -19,7 +19,6 @@ from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.tools.simulator.internet import VirtualConnection, socket_pair
 from smtpraft.tools.simulator.loop import VirtualLoop
 from smtpraft.tools.simulator.mail.checker import MailOrigin
-from smtpraft.tools.simulator.mail.poison import VirtualSandbox
 from smtpraft.tools.simulator.parts import Host
 
 RESTART_S: Final = 0.1
@@ -71,8 +70,7 @@ class VirtualWorker:
 
     def serve(self, line: VirtualConnection, permits_fd: int) -> None:
         """Serve the node at the other end of `line`."""
-        sandbox = VirtualSandbox(self._host.world.poison)
-        line.begin(OutgoingService(permits_fd, sandbox, _not_simulated, read_permits=self._read_permits))
+        line.begin(OutgoingService(permits_fd, read_permits=self._read_permits))
 
     def kill(self) -> None:
         """End the process."""
@@ -118,4 +116,4 @@ class VirtualWorker:
 
 
 def _not_simulated(*_: object) -> NoReturn:
-    raise AssertionError("a simulated worker always starts, and simulated mail needs no new signature")
+    raise AssertionError("a simulated worker always starts")

@@ -1,0 +1,58 @@
+"""Keeps some connections of each destination free of large messages. No I/O.
+
+A slow server may take minutes for an attachment. If attachments had all connections, a note would wait that long. So a
+large job that finds its part of the connections busy is set aside, and the jobs behind it go on.
+
+A job that is set aside stays READY, so a stop, a reload or a deletion needs nothing from this module. Such jobs return
+to the front of the destination's queue one at a time, and their senders take turns.
+
+Invariant: while jobs are set aside, a large attempt is running, or one of those jobs is in the destination's queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+from smtpraft.delivery.fairness import Turns
+
+LARGE_BYTES: Final = 1024 * 1024
+SPARE_CONNECTIONS: Final = 2  # but at most a third of a destination's connections
+
+_Job = TypeVar("_Job")
+
+
+class LargeMail(Generic[_Job]):
+    """The large attempts of one destination, and the jobs that wait for the end of one."""
+
+    def __init__(self, is_due: Callable[[_Job], bool]) -> None:
+        """`is_due` is false for a job that was taken, deleted or moved after it was set aside."""
+        self._is_due = is_due
+        self.attempts = 0
+        """The number of large attempts that are running."""
+        self.waiting: Turns[_Job] = Turns()
+        self._returned: _Job | None = None
+        """The job that `next_job` has returned last."""
+
+    def has_room(self, connections_max: int) -> bool:
+        """True if another large attempt may begin at a destination with so many connections."""
+        spare_count = min(SPARE_CONNECTIONS, connections_max // 3)
+        return not spare_count or self.attempts < connections_max - spare_count
+
+    def set_aside(self, job: _Job, sender: str) -> None:
+        """Let a job wait until `next_job` returns it."""
+        was_returned = job is self._returned
+        self.waiting.add((sender,), job, first=was_returned)
+        if was_returned:
+            self._returned = None
+
+    def next_job(self, connections_max: int) -> _Job | None:
+        """Return the job to put back now. None if there is no room, or the last one has not been taken yet."""
+        if not self.has_room(connections_max) or (self._returned is not None and self._is_due(self._returned)):
+            return None
+        self._returned = None
+        while self._returned is None and (turn := self.waiting.pop()) is not None:
+            _, job = turn
+            if self._is_due(job):
+                self._returned = job
+        return self._returned

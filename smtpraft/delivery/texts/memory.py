@@ -1,0 +1,65 @@
+"""A limit on memory for work that waits for no other server, so that the memory is soon free again.
+
+It is shared by the rule of `fairness`. A text gets room as long as its sender and its route have any left, so the last
+text may exceed the limit, and no text is too large for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Final
+
+from smtpraft.delivery.fairness import Flow, Shares, Turns
+
+WHOLE_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The limit for whole texts: in conversions, in trial runs, for `send_as` and for Maildirs."""
+UNCOUNTED_BYTES_MAX: Final = 32 * 1024  # so little never waits: the number of couriers bounds it
+
+
+class MemoryLimit:
+    """Admits work by the bytes that it needs. Where work waits, the senders take turns."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._shares = Shares(bytes_max)
+        self._waiting: Turns[_Request] = Turns()
+
+    @property
+    def used_bytes(self) -> int:
+        """The room that is held now."""
+        return self._shares.used
+
+    @contextlib.asynccontextmanager
+    async def room(self, flow: Flow, size_bytes: int, *, line: str) -> AsyncIterator[None]:
+        """Wait for room, and hold it during the block. Never ask the same limit for more meanwhile: that deadlocks.
+
+        Requests of one `flow` keep their order within each `line`, and its lines take turns.
+        """
+        if size_bytes <= UNCOUNTED_BYTES_MAX:
+            yield
+            return
+        request = _Request(flow, size_bytes)
+        self._waiting.add((*flow, line), request)
+        try:
+            self._admit()
+            await request.is_admitted.wait()
+            yield
+        finally:
+            self._waiting.discard(request)
+            if request.is_admitted.is_set():
+                self._shares.add(flow, -size_bytes)
+                self._admit()
+
+    def _admit(self) -> None:
+        while (turn := self._waiting.pop(lambda _, request: self._shares.room(request.flow))) is not None:
+            _, request = turn
+            self._shares.add(request.flow, request.size_bytes)
+            request.is_admitted.set()
+
+
+class _Request:
+    def __init__(self, flow: Flow, size_bytes: int) -> None:
+        self.flow = flow
+        self.size_bytes = size_bytes
+        self.is_admitted = asyncio.Event()

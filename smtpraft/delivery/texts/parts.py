@@ -1,0 +1,92 @@
+"""The cache through which delivery reads the parts of messages. A part has up to 1 MiB, and a checksum on disk.
+
+Callers copy the piece that they need, and keep no part while they wait for a server. So this cache bounds the memory
+for any number of connections. If many slow servers get different texts, parts are read again instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from smtpraft.delivery.attempt import TextUnavailable, deferred
+from smtpraft.delivery.fairness import Flow
+from smtpraft.delivery.texts.memory import MemoryLimit
+from smtpraft.delivery.texts.pieces import WRONG_SIZE
+from smtpraft.errors import SmtpRaftError
+from smtpraft.spool.types import BodyPart, MessageId, MessageInfo, MessageNotFound
+
+CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
+READING_BYTES_MAX: Final = 6 * 1024 * 1024  # two parts for one sender: one is read while the loop takes the other
+
+READ_TIMED_OUT: Final = deferred("4.3.0", "the delivering node could not read the message in time", "delivery")
+
+
+class QueueUnreadable(SmtpRaftError):
+    """The log or the database is damaged or closed. `error` must reach the node, which then stops and heals."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+class PartCache:
+    """The parts that were used last. One per node."""
+
+    def __init__(
+        self, read_part: Callable[[MessageId, BodyPart], Awaitable[bytes]], timeout_s: Callable[[], float]
+    ) -> None:
+        """`timeout_s` returns how long a read may take. It can wait while a snapshot replaces the database."""
+        self._read_part = read_part
+        self._timeout_s = timeout_s
+        self._parts: OrderedDict[int, bytes] = OrderedDict()
+        """By number. The one that was used last is at the end."""
+        self._reading = MemoryLimit(READING_BYTES_MAX)
+        self.used_bytes = 0
+
+    async def get(self, message: MessageId, part: BodyPart, flow: Flow, *, is_new_text: bool) -> bytes:
+        """Return a part. The reads for a new text take turns with the repeated reads for slow servers.
+
+        Raises:
+            MessageNotFound: the message has left the queue.
+            TextUnavailable: the read has timed out, or the part has the wrong size.
+            QueueUnreadable: any other error.
+        """
+        if part.number not in self._parts:
+            try:
+                async with (
+                    asyncio.timeout(self._timeout_s()),
+                    self._reading.room(flow, part.length, line="new" if is_new_text else "repeated"),
+                ):
+                    if part.number not in self._parts:
+                        self._add(part, await self._read(message, part))
+            except TimeoutError:
+                raise TextUnavailable(READ_TIMED_OUT) from None
+        self._parts.move_to_end(part.number)
+        return self._parts[part.number]
+
+    def forget(self, info: MessageInfo) -> None:
+        """Drop the parts of a message."""
+        for part in info.parts:
+            self.used_bytes -= len(self._parts.pop(part.number, b""))
+
+    async def _read(self, message: MessageId, part: BodyPart) -> bytes:
+        try:
+            data = await self._read_part(message, part)
+        except MessageNotFound:
+            raise
+        except Exception as error:
+            raise QueueUnreadable(error) from error
+        if len(data) != part.length:
+            raise TextUnavailable(WRONG_SIZE)
+        return data
+
+    def _add(self, part: BodyPart, data: bytes) -> None:
+        self.used_bytes -= len(self._parts.pop(part.number, b""))  # another reader may have been quicker
+        while self._parts and self.used_bytes + len(data) > CACHE_BYTES_MAX:
+            _, oldest = self._parts.popitem(last=False)
+            self.used_bytes -= len(oldest)
+        self._parts[part.number] = data
+        self.used_bytes += len(data)
