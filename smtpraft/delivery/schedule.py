@@ -147,7 +147,8 @@ class Schedule:
         if changes.resync:
             self.forget_all(now_ms)
         for infos in (changes.accepted, changes.moved_here, changes.deferred, changes.released, changes.flushed):
-            self.load_committed(infos, now_ms)
+            for info in infos:
+                self._load_changed(info, now_ms)
         for info in changes.flushed:
             for queue in self.queues_of(info):
                 queue.probe_now()
@@ -161,12 +162,17 @@ class Schedule:
     def load_committed(self, infos: Iterable[MessageInfo], now_ms: int) -> None:
         """Load messages that are committed, and may not be applied yet.
 
-        A concurrent read does not see them. If they are dropped for that reason, `change` loads them again.
+        A concurrent read does not see them. If they are dropped for that reason, `change` loads them again. Once memory
+        is half full they are left to `change`, because the backlog would note them twice.
         """
         for info in infos:
-            if self._touched is not None:
-                self._touched.add(info.id)
-            self.load(info, now_ms)
+            if (self.loaded + len(info.recipients)) * 2 <= self._loaded_max:
+                self._load_changed(info, now_ms)
+
+    def _load_changed(self, info: MessageInfo, now_ms: int) -> None:
+        if self._touched is not None:
+            self._touched.add(info.id)
+        self.load(info, now_ms)
 
     def load(self, info: MessageInfo, now_ms: int, noted: bool = False) -> None:
         """Load a message or update its state. If it does not fit, it goes to `backlog`; `noted` means it came from

@@ -460,6 +460,16 @@ def test_a_message_announced_at_commit_and_at_apply_is_taken_once() -> None:
     assert len(plan) == 0
 
 
+def test_a_message_announced_at_commit_and_at_apply_waits_in_the_backlog_once() -> None:
+    plan = schedule(loaded_max=20)
+    for number in range(1, 51):
+        plan.load_committed([message(number)], 0)
+        plan.change(Changes(number, accepted=(message(number),)), 0)
+    [queue] = plan.queues.values()
+    assert plan.backlog.count(queue) > 0
+    assert queue.loaded + plan.backlog.count(queue) == 50
+
+
 def test_a_message_announced_at_commit_and_then_held_is_not_taken() -> None:
     plan = schedule()
     plan.load_committed([message(1)], 0)
