@@ -2,32 +2,32 @@
 
 Invariant: each owned message that is neither held nor in memory is in one of three sets:
 
-    noted      due now; its destinations list its number (8 bytes), by sender   read by number
+    noted      due now; its destinations list its number (8 bytes), by stream   read by number
     horizon    due later than the horizon                                       read by time
     unseen     not scanned since the start or a takeover; above a given id      read by id
 
-So a destination gets each sender's next messages without a scan, however many others are waiting.
+So a destination gets each stream's next messages without a scan, however many others are waiting.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.destination import DestinationQueue
-from smtpraft.delivery.fairness import sender_of
+from smtpraft.delivery.streams import NO_WORD, OTHER_WORDS, Stream, place_of
 from smtpraft.spool.types import MessageInfo, number_of
 
 NOTED_MAX: Final = 1_000_000
 """The limit on noted numbers. Further messages count as unseen, and are scanned when there is room."""
 
 LINES_MAX: Final = 32
-"""The senders that have a line of their own at one destination. Further ones share the line `OTHERS`."""
+"""The senders that have lines of their own at one destination. Further ones share one line, as the sender `OTHERS`."""
 OTHERS: Final = "<others>"
 
-Line = tuple[DestinationQueue, str]
-"""The noted messages of one sender at one destination."""
+Line = tuple[DestinationQueue, Stream]
+"""The noted messages of one stream at one destination."""
 
 Key = tuple[int, int]
 """(due time, message number): the order of waiting messages."""
@@ -106,13 +106,15 @@ class Backlog:
         self.horizon: Key | None = None
         """Every waiting message that is not in memory comes after this key. None if there are none."""
         self.noted = 0
-        self.line_count = 0
-        self._noted: dict[DestinationQueue, dict[str, Numbers]] = {}
+        self.sender_count = 0
+        """The number of senders with noted messages, summed over the destinations."""
+        self._noted: dict[DestinationQueue, dict[str, dict[str, Numbers]]] = {}
+        """The lines by destination, sender and word. No value is empty."""
 
     def forget(self, now_ms: int) -> None:
         """Reset the backlog so that the whole queue is read again."""
         self._noted.clear()
-        self.noted = self.line_count = 0
+        self.noted = self.sender_count = 0
         self.unseen, self.unseen_due_ms = 0, now_ms
         self.horizon = (now_ms, 0)
 
@@ -131,15 +133,51 @@ class Backlog:
         self.unseen = number if self.unseen is None else min(self.unseen, number)
         self.unseen_due_ms = max(self.unseen_due_ms, due_by_ms)
 
-    def lines(self, queue: DestinationQueue) -> Mapping[str, Numbers]:
-        """Return the noted messages of a destination, by sender. No line is empty."""
-        return self._noted.get(queue) or {}
+    def lines(self, queue: DestinationQueue) -> Iterator[Line]:
+        """Yield the lines of a destination. None is empty."""
+        for sender, words in self._noted.get(queue, {}).items():
+            for word in words:
+                yield queue, (sender, word)
 
     def count(self, queue: DestinationQueue) -> int:
         """Return how many messages are noted for a destination."""
-        return sum(map(len, self.lines(queue).values()))
+        return sum(len(numbers) for words in self._noted.get(queue, {}).values() for numbers in words.values())
 
-    def note(self, info: MessageInfo, weight: int, queues: Iterable[DestinationQueue], now_ms: int) -> None:
+    def has(self, line: Line) -> bool:
+        """True if `line` has messages."""
+        queue, (sender, word) = line
+        return word in self._words(queue, sender)
+
+    def has_older(self, queue: DestinationQueue, stream: Stream) -> bool:
+        """True if a new message of `stream` has others ahead of it at `queue`, both in memory and noted."""
+        sender, word = stream
+        words = self._words(queue, sender)
+        return place_of(word, words) in words and queue.ready.count(sender, word) > 0
+
+    def weight(self, line: Line) -> int:
+        """Return the weight of the heaviest message that `line` has had."""
+        queue, (sender, word) = line
+        return self._noted[queue][sender][word].weight
+
+    def part_of(self, line: Line, quota: int) -> int:
+        """Return the part of its sender's `quota` that `line` gets. The sender's lines at one destination share it."""
+        queue, (sender, _) = line
+        return max(1, quota // max(1, len(self._words(queue, sender))))
+
+    def ready_count(self, line: Line) -> int:
+        """Return how many of the jobs that are due at the destination of `line` belong to it."""
+        queue, (sender, word) = line
+        ready = queue.ready
+        if sender == OTHERS:
+            return len(ready) - sum(map(ready.count, self._noted.get(queue, ())))
+        if word == OTHER_WORDS:
+            named = [other for other in self._words(queue, sender) if other != OTHER_WORDS]
+            return max(0, ready.count(sender) - sum(ready.count(sender, other) for other in named))
+        return ready.count(sender, word)
+
+    def note(
+        self, info: MessageInfo, stream: Stream, weight: int, queues: Iterable[DestinationQueue], now_ms: int
+    ) -> None:
         """Record that a message is due at `queues` but is not in memory."""
         number = number_of(info.id)
         if self.unseen is not None and number > self.unseen and info.next_attempt_ms <= self.unseen_due_ms:
@@ -148,7 +186,7 @@ class Backlog:
             self.mark_unseen(number - 1, now_ms)
             return
         for queue in queues:
-            self._numbers((queue, sender_of(info)), weight).append(number)
+            self._numbers((queue, stream), weight).append(number)
             self.noted += 1
 
     def note_first(self, line: Line, numbers: Sequence[int], weight: int = 1) -> None:
@@ -158,25 +196,35 @@ class Backlog:
 
     def take(self, line: Line, count: int) -> list[int]:
         """Remove and return up to `count` of the numbers in `line`."""
-        queue, sender = line
-        lines = self._noted[queue]
-        taken = lines[sender].take(count)
+        queue, (sender, word) = line
+        senders = self._noted[queue]
+        words = senders[sender]
+        taken = words[word].take(count)
         self.noted -= len(taken)
-        if not lines[sender]:
-            del lines[sender]
-            self.line_count -= 1
-        if not lines:
+        if not words[word]:
+            del words[word]
+        if not words:
+            del senders[sender]
+            self.sender_count -= 1
+        if not senders:
             del self._noted[queue]
         return taken
 
+    def _words(self, queue: DestinationQueue, sender: str) -> dict[str, Numbers]:
+        return self._noted.get(queue, {}).get(sender, {})
+
     def _numbers(self, line: Line, weight: int) -> Numbers:
-        queue, sender = line
-        lines = self._noted.setdefault(queue, {})
-        if sender not in lines and len(lines) >= LINES_MAX:
-            sender = OTHERS
-        if sender not in lines:
-            lines[sender] = Numbers()
-            self.line_count += 1
-        numbers = lines[sender]
+        queue, (sender, word) = line
+        senders = self._noted.setdefault(queue, {})
+        if sender not in senders and len(senders) >= LINES_MAX:
+            sender, word = OTHERS, NO_WORD
+        if sender not in senders:
+            senders[sender] = {}
+            self.sender_count += 1
+        words = senders[sender]
+        word = place_of(word, words)
+        if word not in words:
+            words[word] = Numbers()
+        numbers = words[word]
         numbers.weight = max(numbers.weight, weight)
         return numbers

@@ -22,6 +22,7 @@ from smtpraft.delivery.rate_limits import Pace
 from smtpraft.delivery.routes import Destination
 from smtpraft.delivery.smtp.login import AUTH
 from smtpraft.delivery.smtp.servers import ServerSet, servers_of
+from smtpraft.delivery.streams import NO_WORD, Stream, place_of
 from smtpraft.spool.types import Announced, MessageId, MessageInfo, Recipient, Reportable
 
 PROBE_S_MIN: Final = 1.0
@@ -113,7 +114,7 @@ class DestinationQueue:
         self.suspended = False
         """True if an operator has suspended the destination, so that no attempt begins."""
         self.blocked: Callable[[], None] | None = None
-        """Set while the destination waits for a free connection at its `Site`. Call it when new senders have come."""
+        """Set while the destination waits for a free connection at its `Site`. Call it when new streams have come."""
         self.has_reserved_slot = False
         """True if its site keeps a connection free for it. It then goes before its senders' other destinations."""
         self.closes_idle = False
@@ -257,13 +258,14 @@ class DestinationQueue:
 
 
 class Ready:
-    """The due jobs of one destination, taken round-robin by sender.
+    """The due jobs of one destination, taken round-robin by sender, and by word within each sender's turns.
 
-        anna     1 ──▶ 4 ──▶ 5
-        shop     2 ──▶ 3 ──▶ 6 … 40,000        taken: 1 2 4 3 5 6 …
-        bounces  7                             last, except for one job in ten
+        anna           1 ──▶ 4 ──▶ 5
+        shop  news     2 ──▶ 3 ──▶ 6 … 40,000        taken: 1 2 4 8 5 3 6 …
+              reset    8
+        bounces        7                             last, except for one job in ten
 
-    So a newsletter does not delay a password reset. Each sender's messages keep their order.
+    So a newsletter does not delay a password reset. Each stream's messages keep their order.
     Adding and taking a job cost the same for any number of senders.
 
     The queue may hold stale jobs, which `Schedule.take` skips.
@@ -272,8 +274,8 @@ class Ready:
     __slots__ = ("_bounces", "_count", "_resumed", "_senders", "_taken", "popped")
 
     def __init__(self) -> None:
-        self._senders: dict[str, deque[Job]] = {}
-        """The jobs of each sender, in the order of the senders' turns. No deque is empty."""
+        self._senders: dict[str, dict[str, deque[Job]]] = {}
+        """The jobs by sender and by word, both in the order of their turns. No value is empty."""
         self._bounces: deque[Job] = deque()
         self._resumed: deque[Job] = deque()
         self._count = 0
@@ -284,47 +286,62 @@ class Ready:
     def __len__(self) -> int:
         return self._count
 
-    def count(self, sender: str) -> int:
-        """Return how many jobs of `sender` are due here."""
-        return len(self._bounces if sender == NOTIFICATIONS else self._senders.get(sender, ()))
+    def count(self, sender: str, word: str | None = None) -> int:
+        """Return how many jobs of `sender` are due here; with `word`, only those in the place of that word."""
+        if sender == NOTIFICATIONS:
+            return len(self._bounces)
+        words = self._senders.get(sender)
+        if words is None:
+            return 0
+        return sum(map(len, words.values())) if word is None else len(words.get(place_of(word, words), ()))
 
-    def senders(self) -> list[str]:
-        """Return some senders that have jobs due here: those that have come last. One at least, unless it is empty."""
-        senders = list(itertools.islice(reversed(self._senders), SENDERS_NAMED))
+    def streams(self) -> list[Stream]:
+        """Return the streams of the senders that have come last. One at least, unless the queue is empty."""
+        senders = itertools.islice(reversed(self._senders), SENDERS_NAMED)
+        streams = [(sender, word) for sender in senders for word in self._senders[sender]]
         if self._bounces:
-            senders.append(NOTIFICATIONS)
+            streams.append((NOTIFICATIONS, NO_WORD))
         if self._resumed:
-            senders.append(sender_of(self._resumed[-1].item.info))
-        return senders
+            streams.append(self._resumed[-1].stream)
+        return streams
+
+    def would_name(self, stream: Stream) -> bool:
+        """True if a job of `stream` would add to the streams as which the destination waits for its turn."""
+        sender, word = stream
+        if self.count(sender):
+            return not self.count(sender, word)
+        return len(self._senders) + bool(self._bounces) + bool(self._resumed) < SENDERS_NAMED
 
     def append(self, job: Job) -> None:
-        """Put a job behind those of its sender."""
+        """Put a job behind those of its stream."""
         self._count += 1
-        sender = job.client if job.is_fast else sender_of(job.item.info)
+        sender, word = job.stream
         if sender == NOTIFICATIONS:
             self._bounces.append(job)
-        elif (jobs := self._senders.get(sender)) is None:
-            self._senders[sender] = deque((job,))
+        elif (words := self._senders.get(sender)) is None:
+            self._senders[sender] = {word: deque((job,))}
+        elif word in words:
+            words[word].append(job)
         else:
-            jobs.append(job)
+            words.setdefault(place_of(word, words), deque()).append(job)
 
     def extend(self, jobs: Iterable[Job]) -> None:
-        """Put each of `jobs` behind those of its sender."""
+        """Put each of `jobs` behind those of its stream."""
         for job in jobs:
             self.append(job)
 
     def appendleft(self, job: Job) -> None:
         """Put a job before all others."""
         self._count += 1
-        sender = sender_of(job.item.info)
+        sender, word = job.stream
         if sender == NOTIFICATIONS:
             self._bounces.appendleft(job)
             return
-        jobs = self._senders.pop(sender, None)
-        if jobs is None:
-            jobs = deque()
+        words = self._senders.pop(sender, {})
+        word = place_of(word, words)
+        jobs = words.pop(word, deque())
         jobs.appendleft(job)
-        self._senders = {sender: jobs, **self._senders}
+        self._senders = {sender: {word: jobs, **words}, **self._senders}
 
     def resume(self, job: Job) -> None:
         """Put back a job that has already had its turn. Such jobs are taken first, in the order of these calls."""
@@ -335,9 +352,9 @@ class Ready:
         """True if `popleft` is sure to return a fast job. Such a job is always due."""
         if self._resumed or self._bounces:
             return False
-        for jobs in self._senders.values():
-            job = jobs[0]
-            return job.is_fast
+        for words in self._senders.values():
+            for word in words:
+                return words[word][0].is_fast
         return False
 
     def popleft(self) -> Job:
@@ -351,28 +368,36 @@ class Ready:
         if self._bounces and (not senders or self._taken % BOUNCE_EVERY == 0):
             return self._bounces.popleft()
         sender = next(iter(senders))
-        jobs = senders[sender]
+        words = senders[sender]
+        word = next(iter(words))
+        jobs = words[word]
         job = jobs.popleft()
         if not jobs:
+            del words[word]
+        elif len(words) > 1:
+            words[word] = words.pop(word)  # move the word to the back
+        if not words:
             del senders[sender]
         elif len(senders) > 1:
-            del senders[sender]
-            senders[sender] = jobs  # move the sender to the back
+            senders[sender] = senders.pop(sender)
         return job
 
     def newest(self, count: int) -> list[Job]:
-        """Remove and return `count` jobs, taking from the end of the longest per-sender queues."""
-        groups = (self._bounces, *self._senders.values(), self._resumed)
-        longest = [(-len(jobs), place, jobs) for place, jobs in enumerate(groups)]
+        """Remove and return `count` jobs: each from the sender with the most, and from its longest stream's end."""
+        groups = [[self._bounces], *[list(words.values()) for words in self._senders.values()], [self._resumed]]
+        longest = [(-sum(map(len, group)), place) for place, group in enumerate(groups)]
         heapq.heapify(longest)
         taken: list[Job] = []
         while len(taken) < count:
-            _, place, jobs = longest[0]
-            taken.append(jobs.pop())
-            heapq.heapreplace(longest, (-len(jobs), place, jobs))
+            minus_length, place = longest[0]
+            taken.append(max(groups[place], key=len).pop())
+            heapq.heapreplace(longest, (minus_length + 1, place))
         self._count -= count
         self.popped += count
-        self._senders = {sender: jobs for sender, jobs in self._senders.items() if jobs}
+        for sender, words in list(self._senders.items()):
+            self._senders[sender] = {word: jobs for word, jobs in words.items() if jobs}
+            if not self._senders[sender]:
+                del self._senders[sender]
         return taken
 
 
@@ -406,10 +431,14 @@ def _is_ready(job: Job) -> bool:
 class Item:
     """A message in memory."""
 
-    __slots__ = ("flow", "gone", "info", "jobs", "passed_trial", "routing", "unsure", "weight", "workers_lost")
+    __slots__ = (
+        *("flow", "gone", "info", "jobs", "passed_trial", "routing"),
+        *("stream", "unsure", "weight", "workers_lost"),
+    )
 
-    def __init__(self, info: MessageInfo, routing: int = 0) -> None:
+    def __init__(self, info: MessageInfo, routing: int = 0, word: str = NO_WORD) -> None:
         self.info = info
+        self.stream: Stream = (sender_of(info), word)
         self.jobs: dict[DestinationQueue, Job] = {}
         self.flow: tuple[str, ...] = ()
         self.weight = 0
@@ -435,7 +464,7 @@ class Job:
 
     __slots__ = (
         *("_item", "_recipients", "due_ms", "epoch", "is_fast", "ordinals", "outcome", "queue", "reported", "state"),
-        *("accepted_ms", "addresses", "client", "has_ended", "id", "offset", "origin", "sender", "size_bytes"),
+        *("accepted_ms", "addresses", "has_ended", "id", "offset", "origin", "sender", "size_bytes", "stream"),
         "expand",
     )
 
@@ -443,7 +472,6 @@ class Job:
         id: MessageId
         sender: str
         addresses: list[str]  # in the order of `ordinals`
-        client: str
         offset: int
         size_bytes: int
         accepted_ms: int
@@ -452,9 +480,11 @@ class Job:
         expand: Callable[[Job], None]
 
     def __init__(self, item: Item | None, queue: DestinationQueue, ordinals: tuple[int, ...]) -> None:
-        """Without `item` the job is fast, and the caller sets its fields."""
+        """Without `item` the job is fast, and the caller sets `stream` and the fields above."""
         self._item = item
         self.is_fast = item is None
+        if item is not None:
+            self.stream: Stream = item.stream
         self.queue = queue
         self.ordinals = ordinals
         """The indexes of the job's recipients in the message, in order. Some may be final by now."""

@@ -5,6 +5,7 @@ while a result is overdue (`Outbox`).
 
 A thousand destinations may become due at once. Each connection takes up to a millisecond of the event loop, so starts
 are spread out to leave time for heartbeats and SMTP sessions. Starts and couriers are shared by the rule of `fairness`.
+In a full share, a light stream displaces a courier of a heavy one that is still connecting (`streams`).
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -29,6 +31,7 @@ from smtpraft.delivery.smtp.concurrency import ConnectionGrowth
 from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.session import Timeouts
+from smtpraft.delivery.streams import CANDIDATES_MAX, Holdings, Stream
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.delivery.delivery")
@@ -48,14 +51,24 @@ of the loop, and a delivery takes dozens of passes.
 """
 WORKING: Final = "working destinations"
 """Counts as another route for a destination's first courier, so that its sender's silent domains do not stop it."""
+DISPLACING_MAX: Final = 16
+"""One sender's running couriers that have displaced another. Each has cost a server a connection without mail."""
 HUNG_S: Final = 5.0  # how long a silent server may keep mail from its new route
+
+CourierTask = asyncio.Task[None]
 
 
 class Dispatcher:
     """Owns a node's courier tasks, and decides when an attempt may begin."""
 
     def __init__(
-        self, source: WorkSource, node: LeaseHolder, reporter: Reporter, tasks: Tasks, network: Network | None = None
+        self,
+        source: WorkSource,
+        node: LeaseHolder,
+        reporter: Reporter,
+        tasks: Tasks,
+        holdings: Holdings,
+        network: Network | None = None,
     ) -> None:
         self._smtp_courier = SmtpCourier if network is None else network.smtp_courier
         self._source = source
@@ -77,7 +90,12 @@ class Dispatcher:
         self._lease_timer: asyncio.TimerHandle | None = None
         self._growth = ConnectionGrowth(self.kick)
         self._sessions: dict[SmtpCourier, DestinationQueue] = {}
-        self.couriers: set[asyncio.Task[None]] = set()
+        self._holdings = holdings
+        self._displacing: Counter[str] = Counter()
+        """For each sender, its running couriers that have displaced another."""
+        self._displaceable: dict[SmtpCourier, tuple[Stream, CourierTask]] = {}
+        """The couriers of domains that had mail of only one stream when they started, the newest last."""
+        self.couriers: set[CourierTask] = set()
         self.gate: Callable[[], bool] | None = None
         """See `Delivery.use_gate`."""
 
@@ -139,8 +157,8 @@ class Dispatcher:
         if not self._waiting and not self._has_freed and self._has_starts(now) and self.may_begin_any():
             self._begin(queue, now)  # nearly always
             return
-        for sender in queue.ready.senders():
-            self._waiting.add((sender, queue.route), queue, first=queue.has_reserved_slot)
+        for sender, word in queue.ready.streams():
+            self._waiting.add((sender, queue.route), queue, word, first=queue.has_reserved_slot)
         self.go_on()
 
     def go_on(self) -> None:
@@ -210,30 +228,57 @@ class Dispatcher:
         if due:
             due = self._growth.couriers_wanted(queue, due)
         while due and queue.slots < queue.slots_allowed(now):
+            streams = queue.ready.streams()
             flows: list[Flow] = [flow] if flow else []
-            flows += [(sender, queue.route) for sender in queue.ready.senders()]
+            flows += [(sender, queue.route) for sender, _ in streams]
             if queue.transactions and queue.outage is None and not queue.slots:
                 flows.append((flows[0][0], WORKING))
             flow_with_room = next(filter(queue.all_couriers.room, flows), None)
-            if flow_with_room is None:
-                self._crowd_out(queue, flows)
+            if flow_with_room is not None:
+                self._start_courier(queue, flow_with_room)
+            elif queue.slots or not self._start_by_displacing(queue, streams):
+                self._crowd_out(queue, flows, streams)
                 return
-            self._start_courier(queue, flow_with_room)
             due -= 1
 
-    def _start_courier(self, queue: DestinationQueue, flow: Flow) -> None:
+    def _start_by_displacing(self, queue: DestinationQueue, streams: list[Stream]) -> bool:
+        """Start a courier for a light one of `streams` in the place of a heavy one's. Return whether that worked."""
+        if not queue.destination.mx:
+            return False
+        for light in filter(self._holdings.is_light, streams):
+            sender = light[0]
+            if self._displacing[sender] < DISPLACING_MAX and (displaced := self._displace_for(light)) is not None:
+                self._displacing[sender] += 1
+                task = self._start_courier(queue, (sender, queue.route), displaced)
+                task.add_done_callback(partial(self._on_displacing_done, sender))
+                return True
+        return False
+
+    def _displace_for(self, light: Stream) -> CourierTask | None:
+        """End and return the newest courier that is still connecting, and only for a stream that yields to `light`."""
+        for session, (holder, task) in itertools.islice(reversed(self._displaceable.items()), CANDIDATES_MAX):
+            if self._holdings.yields_to(holder, light):
+                has_others = any(stream != holder for stream in self._sessions[session].ready.streams())
+                if not has_others and session.displace():
+                    return task
+        return None
+
+    def _start_courier(self, queue: DestinationQueue, flow: Flow, displaced: CourierTask | None = None) -> CourierTask:
         """Start a courier. It counts in the share of `flow` until it ends, also while it sends other senders' mail."""
         queue.slots += 1
         queue.has_reserved_slot = False
         queue.all_couriers.add(flow, 1)
         self._starts_left -= 1
-        task = self._tasks.start(self._run_courier(queue), f"delivery {queue.destination}")
+        task = self._tasks.start(self._run_courier(queue, displaced), f"delivery {queue.destination}")
         self.couriers.add(task)
         task.add_done_callback(partial(self._on_courier_done, queue, flow))
+        return task
 
-    def _crowd_out(self, queue: DestinationQueue, flows: list[Flow]) -> None:
-        for flow in flows:
-            self._crowded_out.add(flow, queue, first=queue.has_reserved_slot)
+    def _crowd_out(self, queue: DestinationQueue, flows: list[Flow], streams: list[Stream]) -> None:
+        for flow in dict.fromkeys(flows):
+            for sender, word in streams:
+                if sender == flow[0]:
+                    self._crowded_out.add(flow, queue, word, first=queue.has_reserved_slot)
         if self._idle_timer is None:
             self._idle_timer = self._loop.call_later(CLOSE_IDLE_S, self._close_idle)
 
@@ -247,9 +292,11 @@ class Dispatcher:
             queue.closes_idle = True
             queue.idle.pop()()
 
-    async def _run_courier(self, queue: DestinationQueue) -> None:
+    async def _run_courier(self, queue: DestinationQueue, displaced: CourierTask | None) -> None:
         transport = queue.destination.transport
         try:
+            if displaced is not None:
+                await asyncio.wait([displaced])  # so that their connections are never open together
             if transport is RouteKind.MAILDIR:
                 assert self._threads is not None
                 await MaildirCourier(self._source, queue, self._maildir, self._threads).run()
@@ -262,20 +309,30 @@ class Dispatcher:
                 timeouts = Timeouts(settings.connect_timeout_s, settings.command_timeout_s)
                 session = self._smtp_courier(self._source, queue, timeouts)
                 self._sessions[session] = queue
+                if queue.destination.mx and len(streams := queue.ready.streams()) == 1:
+                    task = asyncio.current_task()
+                    assert task is not None
+                    self._displaceable[session] = (streams[0], task)
                 try:
                     await session.run()
                 finally:
                     del self._sessions[session]
+                    self._displaceable.pop(session, None)
         finally:
             queue.slots -= 1
         self.kick(queue)  # a job may have become due while this courier was exiting
 
-    def _on_courier_done(self, queue: DestinationQueue, flow: Flow, task: asyncio.Task[None]) -> None:
+    def _on_courier_done(self, queue: DestinationQueue, flow: Flow, task: CourierTask) -> None:
         self.couriers.discard(task)
         queue.all_couriers.add(flow, -1)
         if self._crowded_out:
             self._has_freed = True
             self.go_on()
+
+    def _on_displacing_done(self, sender: str, task: CourierTask) -> None:
+        self._displacing[sender] -= 1
+        if not self._displacing[sender]:
+            del self._displacing[sender]
 
     def _on_paced(self, queue: DestinationQueue) -> None:
         del self._paced[queue]

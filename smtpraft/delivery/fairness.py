@@ -1,7 +1,7 @@
 """The one rule for all that a node's deliveries have in common: no sender and no route can use it up. No I/O.
 
 Mail gets more of a limit only while its sender and its route together hold less than is free (`Shares`). Where mail
-has to wait, the senders take turns (`Turns`).
+has to wait, the senders take turns (`Turns`). Within one sender's share and turns, so do its `streams`.
 
     one sender on one route                    at most a third
     one sender on all routes; one route        at most half
@@ -18,9 +18,10 @@ are limited by their sender's connections; one that stays unanswered soon stops 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 
+from smtpraft.delivery.streams import NO_WORD, Stream, place_of
 from smtpraft.spool.types import MessageInfo
 
 T = TypeVar("T")
@@ -64,56 +65,68 @@ class Shares:
 
 
 class Turns(Generic[T]):
-    """A round-robin queue: the senders take turns, and so do the flows of each. One flow's waiters keep their order.
+    """A round-robin queue: the senders take turns, so do the flows of each, and so do the words of each flow.
 
-    A destination with mail of several senders waits in the flow of each, and leaves all at its first turn.
+    The waiters of one word keep their order. A destination with mail of several streams waits as each of them, and
+    leaves all at its first turn.
     """
 
-    __slots__ = ("_flows", "_senders")
+    __slots__ = ("_places", "_senders", "last_word")
 
     def __init__(self) -> None:
-        self._senders: dict[str, dict[Flow, OrderedDict[T, None]]] = {}
-        self._flows: dict[T, set[Flow]] = {}
+        self._senders: dict[str, dict[Flow, dict[str, OrderedDict[T, None]]]] = {}
+        self._places: dict[T, set[tuple[Flow, str]]] = {}
+        self.last_word = NO_WORD
+        """The word whose turn the last `pop` was."""
 
     def __len__(self) -> int:
-        return len(self._flows)
+        return len(self._places)
 
     def __iter__(self) -> Iterator[T]:
-        return iter(self._flows)
+        return iter(self._places)
 
-    @property
-    def senders(self) -> Collection[str]:
-        """The senders that wait."""
-        return self._senders
+    def streams(self) -> Iterator[Stream]:
+        """Yield the streams that wait, once for each of their flows."""
+        for sender, flows in self._senders.items():
+            for words in flows.values():
+                for word in words:
+                    yield sender, word
 
-    def add(self, flow: Flow, waiter: T, *, first: bool = False) -> None:
-        """Let `waiter` wait in `flow`, unless it does; with `first`, ahead of that flow's other waiters."""
-        flows = self._senders.setdefault(flow[0], {})
-        if flow not in flows:
-            flows[flow] = OrderedDict()
-        flows[flow][waiter] = None
+    def add(self, flow: Flow, waiter: T, word: str = NO_WORD, *, first: bool = False) -> None:
+        """Let `waiter` wait in `flow` under `word`, unless it does; with `first`, ahead of the others there."""
+        words = self._senders.setdefault(flow[0], {}).setdefault(flow, {})
+        word = place_of(word, words)
+        if word not in words:
+            words[word] = OrderedDict()
+        words[word][waiter] = None
         if first:
-            flows[flow].move_to_end(waiter, last=False)
-        self._flows.setdefault(waiter, set()).add(flow)
+            words[word].move_to_end(waiter, last=False)
+        self._places.setdefault(waiter, set()).add((flow, word))
 
     def pop(self, may_go: Callable[[Flow, T], object] = lambda flow, waiter: True) -> tuple[Flow, T] | None:
-        """Remove and return the waiter whose turn it is. A flow is passed over if its first waiter may not go."""
+        """Remove and return the waiter whose turn it is. A word is passed over if its first waiter may not go."""
         for sender, flows in self._senders.items():
-            for flow, waiters in flows.items():
-                waiter = next(iter(waiters))
-                if may_go(flow, waiter):
-                    flows[flow] = flows.pop(flow)
-                    self._senders[sender] = self._senders.pop(sender)
-                    self.discard(waiter)
-                    return flow, waiter
+            for flow, words in flows.items():
+                for word, waiters in words.items():
+                    waiter = next(iter(waiters))
+                    if may_go(flow, waiter):
+                        words[word] = words.pop(word)
+                        flows[flow] = flows.pop(flow)
+                        self._senders[sender] = self._senders.pop(sender)
+                        self.last_word = word
+                        self.discard(waiter)
+                        return flow, waiter
         return None
 
     def discard(self, waiter: T) -> None:
         """Remove `waiter` from all flows."""
-        for flow in self._flows.pop(waiter, ()):
+        for flow, word in self._places.pop(waiter, ()):
             flows = self._senders[flow[0]]
-            del flows[flow][waiter]
-            if not flows[flow]:
+            words = flows[flow]
+            del words[word][waiter]
+            if not words[word]:
+                del words[word]
+            if not words:
                 del flows[flow]
             if not flows:
                 del self._senders[flow[0]]
@@ -121,4 +134,4 @@ class Turns(Generic[T]):
     def clear(self) -> None:
         """Remove all waiters."""
         self._senders.clear()
-        self._flows.clear()
+        self._places.clear()

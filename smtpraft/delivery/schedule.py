@@ -16,7 +16,7 @@ Invariant: no attempt begins for a message in `leaving`.
 
 Beyond `loaded_max` recipients, messages are evicted. But one that has a running attempt must stay, and a mailing may
 fill the memory with those. So `loaded_max` is one flow's third of the real limit, and other flows still get their
-shares (`fairness`).
+shares (`fairness`). Within a full share, a light stream displaces a heavy one (`streams`).
 
 Only `_level_out`, which runs once in hundreds of messages, takes longer with more destinations.
 """
@@ -31,10 +31,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from smtpraft.delivery.backlog import NOTED_MAX, OTHERS, Backlog, ById, ByNumber, ByTime, Line, Search
-from smtpraft.delivery.destination import SENDERS_NAMED, DestinationQueue, Item, Job, JobState
+from smtpraft.delivery.backlog import NOTED_MAX, Backlog, ById, ByNumber, ByTime, Line, Search
+from smtpraft.delivery.destination import DestinationQueue, Item, Job, JobState
 from smtpraft.delivery.fairness import Flow, Shares, Turns, sender_of
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
+from smtpraft.delivery.streams import CANDIDATES_MAX, Holdings, Stream, StreamWords
 from smtpraft.spool.types import (
     TIME_MAX_MS,
     Announced,
@@ -99,10 +100,12 @@ class Schedule:
         make_queue: Callable[[Destination], DestinationQueue],
         revoke: Callable[[MessageId], None] = lambda message: None,
         on_rerouted: Callable[[MessageId], None] = lambda message: None,
+        is_trusted: Callable[[str], bool] = lambda client_host: False,
     ) -> None:
         """`revoke` is called with a message whenever `Job.current` may have become false for its attempts.
 
         `on_rerouted` is called with a message that waits for a retry and has got a new destination.
+        `is_trusted` is that of `StreamWords`.
         """
         self._revoke = revoke
         self._on_rerouted = on_rerouted
@@ -122,8 +125,11 @@ class Schedule:
         self._overtaken = False
         self._needs_refill: Turns[Line] = Turns()
         self._shares = Shares(3 * loaded_max)
+        self._words = StreamWords(is_trusted)
         self._level_ms = self._refill_ms = self._time_ms = self._look_ms = 0  # the earliest time for each step
         self._time_is_next = False
+        self.holdings = Holdings()
+        """The recipients in memory, by stream. Fast jobs count only for `mx:`, which saves relayed mail the time."""
         self.backlog = Backlog()
         """The owned messages that are not in memory."""
         self.queues: dict[Destination, DestinationQueue] = {}
@@ -216,14 +222,15 @@ class Schedule:
             return
         due_ms = recipients[0].next_attempt_ms if len(recipients) == 1 else info.next_attempt_ms
         weight = _weight(info, recipients)
+        stream = (sender_of(info), self._words.of(info))
         if due_ms > now_ms:
             if self._waits_elsewhere(info, weight, due_ms):
                 return
-        elif (self.loaded + weight) * 2 > self._loaded_max and self._overflows(info, weight, now_ms, noted):
+        elif (self.loaded + weight) * 2 > self._loaded_max and self._overflows(info, stream, weight, now_ms, noted):
             return
-        item = self._items[info.id] = Item(info, self._routing)
+        item = self._items[info.id] = Item(info, self._routing, word=stream[1])
         queue = self._queue_of(info, recipients[0])
-        item.flow = (sender_of(info), queue.route)
+        item.flow = (stream[0], queue.route)
         self._weigh(item, weight)
         if len(recipients) > 1:
             self._arrange(item, now_ms)
@@ -234,18 +241,16 @@ class Schedule:
 
     def _weigh(self, item: Item, weight: int) -> None:
         self._shares.add(item.flow, weight - item.weight)
+        self.holdings.add(item.stream, weight - item.weight)
         item.weight = weight
 
-    def _overflows(self, info: MessageInfo, weight: int, now_ms: int, noted: bool) -> bool:
+    def _overflows(self, info: MessageInfo, stream: Stream, weight: int, now_ms: int, noted: bool) -> bool:
         """Note a due message in the backlog, and return True, if it must wait there. Memory is half full."""
-        sender, queues = sender_of(info), self._noting_queues(info, now_ms)
-        # Keep it behind its sender's older messages, which may be in the backlog.
-        behind = not noted and all(
-            queue.ready.count(sender) and sender in self.backlog.lines(queue) for queue in queues
-        )
-        if not behind and not self._is_crowded(sender, weight, queues, now_ms):
+        queues = self._noting_queues(info, now_ms)
+        behind = not noted and all(self.backlog.has_older(queue, stream) for queue in queues)
+        if not behind and not self._is_crowded(stream, weight, queues, now_ms):
             return False
-        self._note(info, weight, queues, now_ms)
+        self._note(info, stream, weight, queues, now_ms)
         return True
 
     def _noting_queues(self, info: MessageInfo, now_ms: int) -> list[DestinationQueue]:
@@ -260,8 +265,10 @@ class Schedule:
                 return list(soon)
         return list(soon | others)
 
-    def _note(self, info: MessageInfo, weight: int, queues: Sequence[DestinationQueue], now_ms: int) -> None:
-        self.backlog.note(info, weight, queues, now_ms)
+    def _note(
+        self, info: MessageInfo, stream: Stream, weight: int, queues: Sequence[DestinationQueue], now_ms: int
+    ) -> None:
+        self.backlog.note(info, stream, weight, queues, now_ms)
         for queue in queues:
             self._request_refill(queue)
 
@@ -384,10 +391,11 @@ class Schedule:
     ) -> None:
         """Add a message as one fast job for each destination."""
         message, index, sender, addresses, client, offset, size_bytes = fast
+        stream = (client, self._words.of_fast(origin, client, sender))
         jobs = self._fast[message] = []
         for queue, ordinals in groups.items():
             job = Job(None, queue, tuple(ordinals))
-            job.id, job.epoch, job.sender, job.client = message, index, sender, client
+            job.id, job.epoch, job.sender, job.stream = message, index, sender, stream
             job.addresses = [addresses[ordinal] for ordinal in ordinals]
             job.offset, job.size_bytes, job.accepted_ms, job.has_ended = offset, size_bytes, now_ms, False
             job.origin, job.expand = origin, self._expand_job
@@ -395,6 +403,8 @@ class Schedule:
             queue.loaded += 1
             self._make_ready(job)
         self._shares.add((client, jobs[0].queue.route), len(addresses))
+        if jobs[0].queue.destination.mx:
+            self.holdings.add(stream, len(addresses))
         if self._touched is not None:
             self._touched.add(message)
 
@@ -420,13 +430,17 @@ class Schedule:
                 return
             recipient_count += len(other.ordinals)
         first = self._fast.pop(job.id)[0]
-        self._shares.add((first.client, first.queue.route), -recipient_count)
+        self._shares.add((first.stream[0], first.queue.route), -recipient_count)
+        if first.queue.destination.mx:
+            self.holdings.add(first.stream, -recipient_count)
 
     def _expand(self, message: MessageId) -> None:
         """Turn the fast jobs of a message into the ordinary ones that they would be by now."""
         jobs = self._fast.pop(message)
         item = self._items[message] = self._item_for(jobs[0])
-        item.flow, item.weight = (jobs[0].client, jobs[0].queue.route), len(item.info.recipients)
+        item.flow, item.weight = (item.stream[0], jobs[0].queue.route), len(item.info.recipients)
+        if not jobs[0].queue.destination.mx:
+            self.holdings.add(item.stream, item.weight)
         for job in jobs:
             job.item = item
             if job.state is _GONE:
@@ -448,7 +462,7 @@ class Schedule:
             self._expand(message)
 
     def _item_for(self, job: Job) -> Item:
-        item = Item(replace(job.origin.info(), accepted_ms=job.accepted_ms), self._routing)
+        item = Item(replace(job.origin.info(), accepted_ms=job.accepted_ms), self._routing, word=job.stream[1])
         item.gone = job.has_ended
         return item
 
@@ -847,7 +861,9 @@ class Schedule:
             return max(self._loaded_max - self.loaded, self._shares.room(flow))
 
         def fits(flow: Flow, line: Line) -> bool:
-            return room(flow) >= max(least, asked_weight + self._weight_in(line))
+            weight = self._weight_in(line)
+            batch = 1 if self.holdings.is_light(line[1], weight) else least  # a light stream takes any room
+            return room(flow) >= max(batch, asked_weight + weight)
 
         while left > 0 and asked_weight < REFILL_WEIGHT and (turn := self._needs_refill.pop(fits)) is not None:
             flow, line = turn
@@ -866,8 +882,7 @@ class Schedule:
 
     def _weight_in(self, line: Line) -> int:
         """Return the room that a refill needs for one message of `line`. Loading a larger one evicts more."""
-        queue, sender = line
-        return min(self.backlog.lines(queue)[sender].weight, EVICT_AT_ONCE, max(1, self._loaded_max // 4))
+        return min(self.backlog.weight(line), EVICT_AT_ONCE, max(1, self._loaded_max // 4))
 
     def _searches(self, now_ms: int) -> list[ByTime | ById]:
         backlog = self.backlog
@@ -935,36 +950,53 @@ class Schedule:
             self.backlog.mark_unseen(search.after, search.due_by_ms)
 
     def _request_refill(self, queue: DestinationQueue) -> None:
-        """Schedule a refill for each sender that has noted messages at `queue`, and few in memory."""
-        for sender in self.backlog.lines(queue):
-            self._request_line((queue, sender))
+        """Schedule a refill for each stream that has noted messages at `queue`, and few in memory."""
+        for line in self.backlog.lines(queue):
+            self._request_line(line)
 
     def _request_line(self, line: Line) -> None:
-        queue, sender = line
-        if self._refill_count(line) and sender in self.backlog.lines(queue):
-            self._needs_refill.add((sender, queue.route), line)
+        queue, (sender, word) = line
+        if self._refill_count(line) and self.backlog.has(line):
+            self._needs_refill.add((sender, queue.route), line, word)
 
     @property
     def _share(self) -> int:
-        """The quota of a line of the backlog. It keeps unresponsive destinations from filling memory for minutes."""
-        return max(1, min(REFILL_MESSAGES, self._loaded_max // (2 * self.backlog.line_count + 1)))
+        """A sender's quota at a destination. It keeps unresponsive destinations from filling memory for minutes."""
+        return max(1, min(REFILL_MESSAGES, self._loaded_max // (2 * self.backlog.sender_count + 1)))
 
     def _refill_count(self, line: Line) -> int:
         """Return how many messages of `line` to load now."""
-        queue, sender = line
-        ready, share = queue.ready, self._share
+        queue, (sender, _) = line
+        due = self.backlog.ready_count(line)
         if not queue.connections and queue not in self.deferring:
-            return 0 if ready else min(share, UNCONNECTED_READY_MAX)
-        due = len(ready) - sum(map(ready.count, self.backlog.lines(queue))) if sender == OTHERS else ready.count(sender)
+            if queue.ready:  # one job lets the destination wait for its turn under this word too
+                return 1 if queue.ready.count(sender) and not due else 0
+            return self.backlog.part_of(line, min(self._share, UNCONNECTED_READY_MAX))
+        share = self.backlog.part_of(line, self._share)
         return share if 2 * due < share else 0
 
     # --- Eviction
 
-    def _is_crowded(self, sender: str, weight: int, queues: Sequence[DestinationQueue], now_ms: int) -> bool:
+    def _is_crowded(self, stream: Stream, weight: int, queues: Sequence[DestinationQueue], now_ms: int) -> bool:
         """True if there is no room for a message that is due at `queues`. Called when memory is half full."""
-        if all(_has_enough_to_connect(queue, sender) for queue in queues):
+        if all(_has_enough_to_connect(queue, stream) for queue in queues):
             return True
-        return not self._has_room(weight, now_ms) and self._shares.room((sender, queues[0].route)) < weight
+        if self._has_room(weight, now_ms) or self._shares.room((stream[0], queues[0].route)) >= weight:
+            return False
+        return not (self.holdings.is_light(stream, weight) and self._displace(stream, weight, queues[0], now_ms))
+
+    def _displace(self, light: Stream, weight: int, queue: DestinationQueue, now_ms: int) -> bool:
+        """Evict the newest due messages of a heavy stream on the route of `queue`. Return whether `weight` is freed."""
+        for item in list(itertools.islice(reversed(self._items.values()), CANDIDATES_MAX)):
+            if item.flow[1] == queue.route and self.holdings.yields_to(item.stream, light) and _is_in_line(item):
+                for other in self._noting_queues(item.info, now_ms):
+                    self.backlog.note_first((other, item.stream), [number_of(item.info.id)], item.weight)
+                    self._request_refill(other)
+                weight -= item.weight
+                self._evict(item)
+                if weight <= 0:
+                    return True
+        return False
 
     def _has_room(self, needed: int, now_ms: int, kept: int = 0) -> bool:
         """True if `needed` recipients fit, after evictions.
@@ -1011,7 +1043,7 @@ class Schedule:
                 if due_ms > now_ms:
                     self.backlog.lower_horizon(due_ms, number)
                 else:  # delayed only in memory (`NOT_FOUND_RETRY_MS`), so a search by time would miss it
-                    self._note(info, job.item.weight, self._noting_queues(info, now_ms), now_ms)
+                    self._note(info, job.stream, job.item.weight, self._noting_queues(info, now_ms), now_ms)
                 self._evict(job.item)
         self._waiting = [entry for entry in entries if _waits(entry)]  # a sorted list is a heap
 
@@ -1042,7 +1074,7 @@ class Schedule:
             self._cut(queue, level, now_ms)
 
     def _cut(self, queue: DestinationQueue, level: int, now_ms: int) -> None:
-        evicted: dict[str, list[int]] = {}
+        evicted: dict[Stream, list[int]] = {}
         weight = 1
         kept: list[Job] = []
         for job in queue.ready.newest(len(queue.ready) - level):
@@ -1052,16 +1084,17 @@ class Schedule:
             if any(_is_under_way(other, level) for other in item.jobs.values() if other is not job):
                 kept.append(job)
                 continue
-            evicted.setdefault(sender_of(item.info), []).append(number_of(item.info.id))
+            evicted.setdefault(item.stream, []).append(number_of(item.info.id))
             weight = max(weight, item.weight)
             if len(item.jobs) > 1:
                 others = [other for other in self._noting_queues(item.info, now_ms) if other is not queue]
-                self.backlog.note(item.info, item.weight, others, now_ms)  # where it is due, `take` asks for it
+                # Where it is due, `take` asks for it.
+                self.backlog.note(item.info, item.stream, item.weight, others, now_ms)
             self._evict(item)
             self._has_cut = True
         queue.ready.extend(reversed(kept))
-        for sender, numbers in evicted.items():
-            self.backlog.note_first((queue, sender), sorted(numbers), weight)
+        for stream, numbers in evicted.items():
+            self.backlog.note_first((queue, stream), sorted(numbers), weight)
 
 
 def _weight(info: MessageInfo, open_recipients: Sequence[Recipient]) -> int:
@@ -1086,11 +1119,16 @@ def _is_under_way(job: Job, level: int) -> bool:
     return job.state in IN_PROGRESS or (job.state is _READY and _is_short(job.queue, level))
 
 
-def _has_enough_to_connect(queue: DestinationQueue, sender: str) -> bool:
-    """True if a destination without a session needs no more due jobs. It may be waiting for the turn of its senders."""
+def _is_in_line(item: Item) -> bool:
+    """True if a message has a due job, and none in progress."""
+    return {job.state for job in item.jobs.values()} - {_WAITING} == {_READY}
+
+
+def _has_enough_to_connect(queue: DestinationQueue, stream: Stream) -> bool:
+    """True if a destination without a session needs no more due jobs. It may be waiting for the turn of its streams."""
     if queue.connections or len(queue.ready) < UNCONNECTED_READY_MAX:
         return False
-    return queue.ready.count(sender) > 0 or len(queue.ready.senders()) >= SENDERS_NAMED
+    return not queue.ready.would_name(stream)
 
 
 def _is_as_committed(info: MessageInfo, job: Job) -> bool:

@@ -9,7 +9,7 @@ serves another of ours. Then it is full and not down, and its limit is the numbe
 limit grows slowly. A server that shuts down seems full at first. So once it refuses a session while it serves none of
 ours, its limit grows by one with each successful session, until it is full again.
 
-A destination that finds its site or its server full waits, and is called back when one of its senders has the turn.
+A destination that finds its site or its server full waits, and is called back when one of its streams has the turn.
 If a whole site stays silent, those that wait share that failure, rather than each waiting for the same timeouts.
 """
 
@@ -25,6 +25,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from smtpraft.delivery.attempt import DestinationFailed, RecipientResult
 from smtpraft.delivery.fairness import Turns
+from smtpraft.delivery.streams import NO_WORD, Stream
 from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.cache import put_bounded
 
@@ -35,11 +36,12 @@ T = TypeVar("T")
 CONNECTIONS_INITIAL: Final = 5
 CONNECTIONS_MAX: Final = 20
 RESERVED_S: Final = 5.0  # how long a slot is reserved for a destination that was called back
-TURN_S: Final = 0.5  # how long busy or reserved connections may keep all slots from another sender
+TURN_S: Final = 0.5  # how long busy or reserved connections may keep all slots from another stream
 LATE_MAX: Final = 100  # destinations of a site that have missed a reserved slot, and keep their place once
 SESSIONS_PER_RAISE: Final = 10  # a full server is offered one more connection after this many sessions
 OPENING_WAIT_S: Final = 5.0  # how long a refused destination waits to see whether a server accepts older connections
 OPENING_WATCHED: Final = 3
+_NO_STREAM: Final = ("", NO_WORD)  # of a waiter that names none; it ends nobody's turn
 _BEFORE_TLS: Final = frozenset({"connect", "EHLO", "HELO"})  # later steps may depend on the domain's TLS policy
 
 
@@ -74,7 +76,7 @@ class Site:
         self._waiting: dict[Hashable, Callable[[], bool]] = {}
         self._turns: Turns[Hashable] = Turns()
         self._turn_ends_at = 0.0
-        self._last_sender = ""
+        self._last_stream = _NO_STREAM
         self._reserved: dict[Hashable, float] = {}
         self._late: dict[Hashable, None] = {}  # those that have missed their slot once
         self._silence: tuple[float, RecipientResult] | None = None  # the failure, and until when it is shared
@@ -121,23 +123,23 @@ class Site:
         self._late.pop(who, None)
         self.connections += 1
 
-    def is_turn_over(self, is_served: Callable[[str], object]) -> bool:
-        """True if a busy connection should close for a sender that waits, and whom it does not serve."""
+    def is_turn_over(self, is_served: Callable[[str, str], object]) -> bool:
+        """True if a busy connection should close for a stream that waits, and that it does not serve."""
         if not self._waiting or asyncio.get_running_loop().time() < self._turn_ends_at:
             return False
-        return not all(is_served(sender) for sender in self._turns.senders if sender)
+        return not all(is_served(sender, word) for sender, word in self._turns.streams() if sender)
 
-    def wait(self, who: Hashable, call: Callable[[], bool], senders: Sequence[str] = ()) -> None:
-        """Call `call` when a slot is free for `who`, which has mail of `senders`. It returns True to take the slot.
+    def wait(self, who: Hashable, call: Callable[[], bool], streams: Sequence[Stream] = ()) -> None:
+        """Call `call` when a slot is free for `who`, which has mail of `streams`. It returns True to take the slot.
 
         The slot is then reserved until `enter`, or for `RESERVED_S`. A destination that comes later than that, because
-        delivery was paused, is its senders' next, but not twice in a row.
+        delivery was paused, is its streams' next, but not twice in a row.
         """
         if not self._waiting:
             self._turn_ends_at = asyncio.get_running_loop().time() + TURN_S
             asyncio.get_running_loop().call_later(TURN_S, self._wake_idle)
-        for sender in senders or ("",):
-            self._turns.add((sender,), who, first=who in self._late)
+        for sender, word in streams or (_NO_STREAM,):
+            self._turns.add((sender,), who, word, first=who in self._late)
         self._waiting.setdefault(who, call)
         self._reserve_slots()
 
@@ -196,23 +198,24 @@ class Site:
     def _reserve_slots(self) -> None:
         while self.connections + len(self._reserved) < self.limit and (turn := self._turns.pop()) is not None:
             (sender,), who = turn
+            stream = (sender, self._turns.last_word)
             call = self._waiting.pop(who)
             loop = asyncio.get_running_loop()
             self._reserved[who] = until = loop.time() + RESERVED_S
-            if sender != self._last_sender:
-                self._last_sender, self._turn_ends_at = sender, loop.time() + TURN_S
+            if stream != self._last_stream:
+                self._last_stream, self._turn_ends_at = stream, loop.time() + TURN_S
             if call():
                 loop.call_later(RESERVED_S, self._expire, who, until)
-                loop.call_later(TURN_S, self._expire_if_wanted, who, until, sender)
+                loop.call_later(TURN_S, self._expire_if_wanted, who, until, stream)
             else:
                 self._reserved.pop(who, None)
 
-    def _expire_if_wanted(self, who: Hashable, until: float, sender: str) -> None:
-        """End a reservation early for another sender. Its own may have no courier left."""
-        if any(other not in (sender, "") for other in self._turns.senders):
+    def _expire_if_wanted(self, who: Hashable, until: float, stream: Stream) -> None:
+        """End a reservation early for another stream. Its own may have no courier left."""
+        if any(other != stream and other[0] for other in self._turns.streams()):
             self._expire(who, until)
         elif self._reserved.get(who) == until:
-            asyncio.get_running_loop().call_later(TURN_S, self._expire_if_wanted, who, until, sender)
+            asyncio.get_running_loop().call_later(TURN_S, self._expire_if_wanted, who, until, stream)
 
     def _expire(self, who: Hashable, until: float) -> None:
         if self._reserved.get(who) == until:  # not by the clock: a timer may fire a moment early
@@ -297,7 +300,7 @@ class SiteSlots:
         """True if destinations wait for one of the slots, so that the connection should be closed when it is idle."""
         return self.site.is_wanted or self._servers[0].is_wanted
 
-    def is_turn_over(self, is_served: Callable[[str], object]) -> bool:
+    def is_turn_over(self, is_served: Callable[[str, str], object]) -> bool:
         """As `Site.is_turn_over`, for either slot."""
         return self.site.is_turn_over(is_served) or self._servers[0].is_turn_over(is_served)
 

@@ -26,7 +26,6 @@ from smtpraft.delivery.attempt import (
 )
 from smtpraft.delivery.couriers import INTERNAL_ERROR, KILLED, Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
-from smtpraft.delivery.fairness import sender_of
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
 from smtpraft.delivery.large_mail import LARGE_BYTES
@@ -57,6 +56,7 @@ class SmtpCourier:
         self._peer = NO_HOST
         self._has_hung_up = False
         self._is_retired = False
+        self._is_displaced = False
         self._connecting: asyncio.Timeout | None = None
         """Set while a session is being opened, so that `retire` can interrupt that."""
 
@@ -77,6 +77,14 @@ class SmtpCourier:
             self._connecting.reschedule(self._loop.time())
         self._is_retired = True
         self.cut(self._queue, silent_s)
+
+    def displace(self) -> bool:
+        """End this courier if it still waits for its first session. Return whether it does. Its job keeps its place."""
+        if self._connecting is None or self._connecting.expired() or self._is_retired or self._peer is not NO_HOST:
+            return False
+        self._is_displaced = True
+        self.retire(0.0)
+        return True
 
     async def run(self) -> None:
         """Work until there is nothing to do."""
@@ -215,6 +223,8 @@ class SmtpCourier:
         """Add what `error` means for `pending` to `answered`. Return True if the job only lacks a free connection."""
         crowded = False
         match error:
+            case Abandoned() if self._is_displaced:
+                crowded = True
             case Abandoned():
                 self._source.metrics.abandoned += 1
                 log.info("abandoned id=%s destination=%s", job.item.info.id, self._queue.destination)
@@ -226,8 +236,8 @@ class SmtpCourier:
                     self._source.suspect(pending[0].address, job.item.info.sender_for(pending[0]))
             case SiteFull():
                 crowded, queue, wait = True, self._queue, partial(error.site.wait, error.who, self._unblock)
-                queue.blocked = lambda: wait(queue.ready.senders())
-                wait([sender_of(job.item.info), *queue.ready.senders()])
+                queue.blocked = lambda: wait(queue.ready.streams())
+                wait([job.stream, *queue.ready.streams()])
                 if error.is_doubtful and pending:  # dead sessions may hold the slots
                     self._source.suspect(pending[0].address, job.item.info.sender_for(pending[0]))
             case Undeliverable(answer=answer):

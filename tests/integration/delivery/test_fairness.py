@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import string
 from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
@@ -26,7 +27,7 @@ from smtpraft.delivery.texts import memory, parts, stored
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from tests.integration.delivery.failing_sandbox import Scripted
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
-from tests.integration.delivery.office import NotifyingQueue
+from tests.integration.delivery.office import STRANGER, TRUSTED, NotifyingQueue
 from tests.rig.ports import reserved_port
 from tests.rig.servers.smtp_server import DISCONNECT, EXTENSIONS, HANG, OK, Sink
 
@@ -85,16 +86,18 @@ async def site(rig, monkeypatch):
         delivery = await stack.enter_async_context(
             rig.deliver(*routes, loaded_max=LOADED, retry_s=[60.0], idle_timeout_s=5.0, command_timeout_s=30.0)
         )
+        delivery.origins.use([TRUSTED])
         domains = delivery._queues._domains
         open_session = domains._internet.open_session  # a worker's, if there is one
         internet = lead_by_dns(delivery, store, Zone())
         domains._internet = replace(internet, sites=Sites(lambda: 3), open_session=open_session)
         sent = Counter()
 
-        def send(login, domains, size_bytes=SMALL, end=b""):
+        def send(login, domains, size_bytes=SMALL, end=b"", *, sender="sender", client=STRANGER):
             addresses = [f"u{len(sent) + place}@{domain}.net" for place, domain in enumerate(domains)]
             sent.update(addresses)
-            return rig.queue.put("sender@bounces.net", addresses, text_of(size_bytes) + end, auth=login)
+            text = text_of(size_bytes) + end
+            return rig.queue.put(f"{sender}@bounces.net", addresses, text, auth=login, client_host=client)
 
         def arrived():
             return Counter(to for sink in sinks.values() for mail in sink.received for to in mail.recipients)
@@ -155,6 +158,91 @@ async def test_other_mail_does_not_wait_for_a_mailing_that_fills_one_limit(site,
     for first in range(0, 2 * LOADED, batch):
         site.send("shop", [f"{(first + place) % domain_count}.{kind}" for place in range(batch)], size_bytes)
     await assert_others_do_not_wait(site, random.Random(1), uses_store=kind == "store")
+
+
+def send_newsletter(site, kind, domain_count, batch, *, count=3 * LOADED, sender="news+{}".format, **client):
+    for first in range(0, count, batch):
+        domains = [f"{(first + place) % domain_count}.{kind}" for place in range(batch)]
+        site.send(client.get("login", ""), domains, 100, sender=sender(first), client=client.get("address", TRUSTED))
+
+
+def own_word(number):
+    """Return an envelope sender whose first word no other number has."""
+    return "".join(string.ascii_lowercase[int(digit)] for digit in str(number))
+
+
+MAILINGS = [
+    pytest.param("mute", 600, 40, id="silent-lists"),
+    pytest.param("mute", 600, 1, id="silent-domains"),
+    pytest.param("quick", 600, 10, id="turns-to-connect"),
+    pytest.param("quick", 30, 1, id="queues-that-wait-to-connect"),
+    pytest.param("provider", 600, 40, id="turns-at-a-site"),
+    pytest.param("provider", 3, 1, id="busy-domains-at-a-site"),
+    pytest.param("store", 1, 1, id="one-server"),
+    pytest.param("store", 1, 4, id="lists-at-one-server"),
+]
+
+
+@pytest.mark.parametrize(("kind", "domain_count", "batch"), MAILINGS)
+async def test_a_reset_does_not_wait_for_its_own_clients_newsletter(site, kind, domain_count, batch):
+    send_newsletter(site, kind, domain_count, batch)
+    sound = "quick" if kind == "mute" else kind
+    for pause_s, domain in [(0, domain_count - 1), (0, 1000), (1, domain_count - 2), (3, 1001), (1, domain_count // 2)]:
+        await asyncio.sleep(pause_s)
+        info = site.send("", [f"{domain}.{sound}"], 100, sender="accounts", client=TRUSTED)
+        await site.queue.wait(lambda info=info: info.id in site.queue.ended, PATIENCE_S)
+        assert info.recipients[0].address in site.arrived()
+    assert site.delivery.metrics.abandoned == 0
+    await assert_all_arrives_once(site)
+
+
+@pytest.mark.parametrize(
+    ("client", "passes"),
+    [({"login": "shop", "address": STRANGER}, True), ({"address": TRUSTED}, True), ({"address": STRANGER}, False)],
+    ids=["login", "trusted", "stranger"],
+)
+async def test_only_logins_and_trusted_clients_pass_their_own_mail(site, client, passes):
+    send_newsletter(site, "store", 1, 1, count=100, **client)
+    send_newsletter(site, "store", 1, 1, count=1, sender="accounts".format, **client)
+    await site.sinks["store"].wait_received(50, 60)
+    assert ("u100@0.store.net" in site.arrived()) == passes
+
+
+async def test_words_whose_mail_has_left_keep_no_place(site):
+    send_newsletter(site, "store", 1, 1, count=30, sender=own_word)
+    await site.sinks["store"].wait_received(30, 60)
+    send_newsletter(site, "store", 1, 1)
+    site.send("", ["0.store"], 100, sender="accounts", client=TRUSTED)
+    await site.queue.wait(lambda: f"u{len(site.sent) - 1}@0.store.net" in site.arrived(), PATIENCE_S)
+
+
+@pytest.mark.parametrize("sender", [own_word, lambda number: "news" if number < LOADED else own_word(number)])
+@pytest.mark.parametrize("address", [TRUSTED, STRANGER])
+@pytest.mark.parametrize("batch", [1, 10])
+async def test_a_client_that_varies_its_envelope_sender_holds_no_more_connections_or_memory(
+    site, batch, address, sender
+):
+    """One envelope sender gets `LOADED` recipients, and a third of the couriers."""
+    most_loaded = most_couriers = 0
+    for first in range(0, 3 * LOADED, batch):
+        domains = [f"{first + place}.mute" for place in range(batch)]
+        site.send("", domains, 100, sender=sender(first), client=address)
+        await asyncio.sleep(batch / 100)
+        most_loaded = max(most_loaded, site.delivery.loaded)
+        most_couriers = max(most_couriers, len(site.delivery._dispatcher._sessions))
+    assert (most_loaded, most_couriers) == (LOADED, COURIERS // 3)
+    assert len(site.sinks["mute"].sessions) <= COURIERS // 3 + dispatcher.DISPLACING_MAX
+
+
+@pytest.mark.parametrize(("kind", "domain_count"), [("store", 1), ("quick", 600), ("provider", 600)])
+@pytest.mark.parametrize("address", [TRUSTED, STRANGER])
+async def test_a_client_that_varies_its_envelope_sender_gets_no_more_turns(site, address, kind, domain_count):
+    for number in range(LOADED):
+        site.send("", [f"{2 * number % domain_count}.{kind}"], 100, sender=own_word(number), client=address)
+        site.send("anna", [f"{(2 * number + 1) % domain_count}.{kind}"], 100)
+    await site.sinks[kind].wait_received(LOADED, 300)
+    senders = Counter(mail.sender for mail in site.sinks[kind].received[:LOADED])
+    assert senders["sender@bounces.net"] >= LOADED // 2 - dispatcher.BEGUN_AT_ONCE  # those arrive in any order
 
 
 async def test_a_silent_server_in_each_batch_does_not_stop_a_list(site):

@@ -35,7 +35,7 @@ def test_senders_take_turns_and_so_do_the_routes_of_each():
         for waiter in waiters:
             turns.add(flow, waiter)
     assert "".join(waiter for _, waiter in iter(turns.pop, None)) == "adsxbc"
-    assert not turns.senders
+    assert not list(turns.streams())
 
 
 def test_a_flow_that_may_not_go_keeps_its_place():
@@ -44,3 +44,13 @@ def test_a_flow_that_may_not_go_keeps_its_place():
         turns.add((sender,), sender)
     assert turns.pop(lambda flow, waiter: waiter != "shop") == (("anna",), "anna")
     assert turns.pop() == (("shop",), "shop")
+
+
+def test_words_take_turns_within_the_turns_of_their_sender_and_those_beyond_eight_share_one():
+    turns = Turns()
+    for word in "abcdefghijk":
+        turns.add(("shop",), word, word)
+        turns.add(("shop",), word.upper(), word)
+    for waiter in "123":
+        turns.add(("anna",), waiter)
+    assert "".join(waiter for _, waiter in iter(turns.pop, None)) == "a1b2c3defghiABCDEFGHIjJkK"

@@ -31,6 +31,31 @@ def test_a_newsletter_does_not_hold_up_a_new_password() -> None:
     assert numbers == sorted(numbers), "one sender's messages keep their order"
 
 
+def worded(number: int, sender: str, word: str) -> Job:
+    return Job(Item(replace(message(number), client_host=sender), word=word), QUEUE, (0,))
+
+
+def test_words_take_turns_within_the_turns_of_their_sender() -> None:
+    ready = Ready()
+    ready.extend([worded(number, "shop", "news") for number in range(1, 100)])
+    ready.extend([worded(number, "anna", "anna") for number in range(100, 200)])
+    ready.append(worded(200, "shop", "accounts"))
+    assert [ready.popleft().stream[1] for _ in range(6)] == ["news", "anna", "accounts", "anna", "news", "anna"]
+
+
+def test_words_beyond_eight_share_a_turn() -> None:
+    ready = Ready()
+    ready.extend([worded(number, "shop", word) for number, word in enumerate("aabbccddeeffgghhijk", start=1)])
+    assert "".join(ready.popleft().stream[1] for _ in range(len(ready))) == "abcdefghiabcdefghjk"
+
+
+def test_many_words_do_not_protect_a_sender_from_eviction() -> None:
+    ready = Ready()
+    ready.extend([worded(number, "shop", word) for number, word in enumerate("abcdefgh" * 2, start=1)])
+    ready.extend([worded(number, "anna", "anna") for number in range(20, 26)])
+    assert names(ready.newest(10)) == ["shop"] * 10
+
+
 def test_bounces_come_last_but_not_never() -> None:
     ready = Ready()
     ready.extend([job(1, "", is_bounce=True), *(job(number, "a") for number in range(2, 30))])

@@ -1,0 +1,105 @@
+"""Splits one sender's mail into streams, so that its password resets pass its own newsletter. No I/O.
+
+A sender is a login or a client's address (`fairness`), and often one program that sends all kinds of mail. A *stream*
+is the mail of one sender whose envelope senders begin with the same word:
+
+    news@   News+17@   news-123-abc@    news
+    noreply@                            noreply
+    no-reply@                           no
+    <>   4711@                          (no word)
+
+Only logins and trusted clients have words. All mail of a stranger is one stream.
+
+Invariant: streams never enlarge their sender's share. Limits count senders, and senders take turns first. Streams only
+decide which of its messages a sender's turn goes to, and which of them hold its share.
+
+Each queue has `WORDS_MAX` places for one sender's words (`place_of`). A word keeps its place only while its mail waits
+in that queue, so nothing has to expire.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+from functools import lru_cache
+from typing import Final
+
+from smtpraft.runtime.cache import put_bounded
+from smtpraft.spool.types import Announced, MessageInfo
+
+Stream = tuple[str, str]
+"""(sender, word)."""
+
+WORDS_MAX: Final = 8
+"""The words of one sender that have a turn of their own in one queue. Further ones share the place `OTHER_WORDS`."""
+OTHER_WORDS: Final = "<others>"
+NO_WORD: Final = ""
+
+LIGHT_SHARE: Final = 2 * WORDS_MAX
+"""A stream is light while it holds at most 1/16 of what its sender holds. So eight streams are never all light."""
+CANDIDATES_MAX: Final = 200  # the newest holders of a limit, among which a light stream looks for one to displace
+CACHED_MAX: Final = 1000  # clients, and envelope senders
+
+_WORD: Final = re.compile(r"[^\W\d_]{0,32}")  # letters of any script
+
+
+def place_of(word: str, places: Collection[str]) -> str:
+    """Return the place of `word` in a queue in which its sender's mail has taken `places`."""
+    if word in places or len(places) - (OTHER_WORDS in places) < WORDS_MAX:
+        return word
+    return OTHER_WORDS
+
+
+class StreamWords:
+    """Finds the word of a message. `is_trusted` returns True for the address of a client that may relay."""
+
+    def __init__(self, is_trusted: Callable[[str], bool]) -> None:
+        self._is_trusted = is_trusted
+        self._first_word = lru_cache(CACHED_MAX)(_first_word)
+        self._is_login: dict[str, bool] = {}
+
+    def of(self, info: MessageInfo) -> str:
+        """Return the word of a message."""
+        return self._first_word(info.sender) if info.auth or self._is_trusted(info.client_host) else NO_WORD
+
+    def of_fast(self, origin: Announced, client: str, envelope_sender: str) -> str:
+        """Like `of`, from the fields of a `FastMessage`. They do not say whether `client` is a login."""
+        is_login = self._is_login.get(client)
+        if is_login is None:
+            is_login = origin.info().auth != ""
+            put_bounded(self._is_login, client, is_login, CACHED_MAX)
+        return self._first_word(envelope_sender) if is_login or self._is_trusted(client) else NO_WORD
+
+
+class Holdings:
+    """Counts each stream's recipients in memory, and so tells light streams from heavy ones.
+
+    Turns do not help while a newsletter holds its sender's whole share of a limit and gives nothing back, as at silent
+    servers. A light stream then displaces a part of a heavy one, which leaves the sender's total as it was.
+    """
+
+    def __init__(self) -> None:
+        self._held: dict[Stream | str, int] = {}  # by stream, and by sender
+
+    def add(self, stream: Stream, amount: int) -> None:
+        """Record that `stream` has taken `amount`, or has given it back if that is negative."""
+        held = self._held
+        for name in (stream, stream[0]):
+            if total := held.get(name, 0) + amount:
+                held[name] = total
+            else:
+                held.pop(name, None)
+
+    def is_light(self, stream: Stream, more: int = 0) -> bool:
+        """True if `stream` holds little of what its sender holds, even with `more`."""
+        return (self._held.get(stream, 0) + more) * LIGHT_SHARE <= self._held.get(stream[0], 0)
+
+    def yields_to(self, holder: Stream, light: Stream) -> bool:
+        """True if `holder` is a heavy stream of the same sender as `light`."""
+        return holder[0] == light[0] and not self.is_light(holder)
+
+
+def _first_word(envelope_sender: str) -> str:
+    found = _WORD.match(envelope_sender)
+    assert found is not None
+    return found[0].lower()
