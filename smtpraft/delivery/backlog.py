@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.streams import NO_WORD, OTHER_WORDS, Stream, place_of
-from smtpraft.spool.types import MessageInfo, number_of
+from smtpraft.spool.types import ORDINAL_BITS, MessageInfo, number_of
 
 NOTED_MAX: Final = 1_000_000
 """The limit on noted numbers. Further messages count as unseen, and are scanned when there is room."""
@@ -110,13 +110,29 @@ class Backlog:
         """The number of senders with noted messages, summed over the destinations."""
         self._noted: dict[DestinationQueue, dict[str, dict[str, Numbers]]] = {}
         """The lines by destination, sender and word. No value is empty."""
+        self._applied_index: int | None = None
+        self._unapplied: set[int] = set()
+        """The messages that were noted before they were applied, until they are applied or a line gives them out."""
 
     def forget(self, now_ms: int) -> None:
         """Reset the backlog so that the whole queue is read again."""
         self._noted.clear()
+        self._unapplied.clear()
         self.noted = self.sender_count = 0
         self.unseen, self.unseen_due_ms = 0, now_ms
         self.horizon = (now_ms, 0)
+
+    def not_noted(self, accepted: Sequence[MessageInfo], applied_index: int) -> Sequence[MessageInfo]:
+        """Return the new messages of an applied batch, except those that have been noted since their commit."""
+        self._applied_index = applied_index
+        if not self._unapplied:
+            return accepted
+        others = [info for info in accepted if number_of(info.id) not in self._unapplied]
+        self._unapplied.difference_update(number_of(info.id) for info in accepted)
+        return others
+
+    def _is_unapplied(self, number: int) -> bool:
+        return self._applied_index is not None and number >> ORDINAL_BITS > self._applied_index
 
     def waits_beyond(self, due_ms: int, number: int) -> bool:
         """True if a search by time will find a message due at `due_ms`, so that it need not be kept."""
@@ -185,14 +201,18 @@ class Backlog:
         if self.noted >= NOTED_MAX:
             self.mark_unseen(number - 1, now_ms)
             return
+        is_unapplied = self._is_unapplied(number)
         for queue in queues:
             self._numbers((queue, stream), weight).append(number)
             self.noted += 1
+            if is_unapplied:
+                self._unapplied.add(number)
 
     def note_first(self, line: Line, numbers: Sequence[int], weight: int = 1) -> None:
         """Note messages that were evicted from memory, ahead of those already in `line`."""
         self._numbers(line, weight).put_first(numbers)
         self.noted += len(numbers)
+        self._unapplied.update(filter(self._is_unapplied, numbers))
 
     def take(self, line: Line, count: int) -> list[int]:
         """Remove and return up to `count` of the numbers in `line`."""
@@ -201,6 +221,7 @@ class Backlog:
         words = senders[sender]
         taken = words[word].take(count)
         self.noted -= len(taken)
+        self._unapplied.difference_update(taken)  # a read may not find them yet, so their batch must load them
         if not words[word]:
             del words[word]
         if not words:

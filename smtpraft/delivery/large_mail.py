@@ -4,7 +4,7 @@ A slow server may take minutes for an attachment. If attachments had all connect
 large job that finds its part of the connections busy is set aside, and the jobs behind it go on.
 
 A job that is set aside stays READY, so a stop, a reload or a deletion needs nothing from this module. Such jobs return
-to the front of the destination's queue one at a time, and their senders take turns.
+to the front of the destination's queue one at a time, and their streams take turns.
 
 Invariant: while jobs are set aside, a large attempt is running, or one of those jobs is in the destination's queue.
 """
@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 from smtpraft.delivery.fairness import Turns
+from smtpraft.delivery.streams import Stream
 
 LARGE_BYTES: Final = 1024 * 1024
 SPARE_CONNECTIONS: Final = 2  # but at most a third of a destination's connections
@@ -39,10 +40,11 @@ class LargeMail(Generic[_Job]):
         spare_count = min(SPARE_CONNECTIONS, connections_max // 3)
         return not spare_count or self.attempts < connections_max - spare_count
 
-    def set_aside(self, job: _Job, sender: str) -> None:
+    def set_aside(self, job: _Job, stream: Stream) -> None:
         """Let a job wait until `next_job` returns it."""
         was_returned = job is self._returned
-        self.waiting.add((sender,), job, first=was_returned)
+        sender, word = stream
+        self.waiting.add((sender,), job, word, first=was_returned)
         if was_returned:
             self._returned = None
 

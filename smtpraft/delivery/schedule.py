@@ -152,9 +152,9 @@ class Schedule:
         """Update the schedule with the changes of one applied batch."""
         if changes.resync:
             self.forget_all(now_ms)
-        for infos in (changes.accepted, changes.moved_here, changes.deferred, changes.released, changes.flushed):
-            for info in infos:
-                self._load_changed(info, now_ms)
+        accepted = self.backlog.not_noted(changes.accepted, changes.applied_index)
+        for infos in (accepted, changes.moved_here, changes.deferred, changes.released, changes.flushed):
+            self.load_committed(infos, now_ms)
         for info in changes.flushed:
             for queue in self.queues_of(info):
                 queue.probe_now()
@@ -168,17 +168,12 @@ class Schedule:
     def load_committed(self, infos: Iterable[MessageInfo], now_ms: int) -> None:
         """Load messages that are committed, and may not be applied yet.
 
-        A concurrent read does not see them. If they are dropped for that reason, `change` loads them again. Once memory
-        is half full they are left to `change`, because the backlog would note them twice.
+        A concurrent read does not see them. If they are dropped for that reason, `change` loads them again.
         """
         for info in infos:
-            if (self.loaded + len(info.recipients)) * 2 <= self._loaded_max:
-                self._load_changed(info, now_ms)
-
-    def _load_changed(self, info: MessageInfo, now_ms: int) -> None:
-        if self._touched is not None:
-            self._touched.add(info.id)
-        self.load(info, now_ms)
+            if self._touched is not None:
+                self._touched.add(info.id)
+            self.load(info, now_ms)
 
     def load(self, info: MessageInfo, now_ms: int, noted: bool = False) -> None:
         """Load a message or update its state. If it does not fit, it goes to `backlog`; `noted` means it came from
@@ -616,7 +611,7 @@ class Schedule:
         assert job.state is _BUSY
         job.recipients = ()
         job.state = _READY
-        job.queue.large.set_aside(job, sender_of(job.item.info))
+        job.queue.large.set_aside(job, job.stream)
 
     def doubt(self, job: Job) -> None:
         """Take back a job whose message was not found. It waits until the message has been read again."""

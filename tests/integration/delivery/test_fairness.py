@@ -289,13 +289,14 @@ async def test_large_mail_leaves_its_destination_a_connection_for_notes(site, ki
     await assert_all_arrives_once(site)
 
 
-async def test_senders_of_large_mail_take_turns_at_a_destination(site):
+@pytest.mark.parametrize(("login", "sender"), [("anna", "sender"), ("shop", "invoices")])
+async def test_streams_of_large_mail_take_turns_at_a_destination(site, login, sender):
     for _ in range(60):
         site.send("shop", ["0.store"], LARGE)
     await asyncio.sleep(0.3)
-    annas = [site.send("anna", ["0.store"], LARGE).recipients[0].address for _ in range(6)]
+    others = [site.send(login, ["0.store"], LARGE, sender=sender).recipients[0].address for _ in range(6)]
     await site.sinks["store"].wait_received(30)
-    assert set(annas) <= site.arrived().keys()
+    assert set(others) <= site.arrived().keys()
 
 
 @pytest.mark.parametrize("event", ["nothing", "deleted", "suspended", "outage", "rerouted", "stop"])

@@ -460,14 +460,45 @@ def test_a_message_announced_at_commit_and_at_apply_is_taken_once() -> None:
     assert len(plan) == 0
 
 
-def test_a_message_announced_at_commit_and_at_apply_waits_in_the_backlog_once() -> None:
+@pytest.mark.parametrize("batch", [1, 7, 50])
+@pytest.mark.parametrize("connections", [0, 1])
+def test_a_message_announced_at_commit_and_at_apply_waits_in_the_backlog_once(connections: int, batch: int) -> None:
+    """With a connection, memory fills up, and messages are evicted before they are applied."""
     plan = schedule(loaded_max=20)
-    for number in range(1, 51):
-        plan.load_committed([message(number)], 0)
-        plan.change(Changes(number, accepted=(message(number),)), 0)
+    plan.change(Changes(1, accepted=(message(1),)), 0)
     [queue] = plan.queues.values()
+    queue.connections = connections
+    for first in range(2, 52, batch):
+        infos = tuple(message(number) for number in range(first, min(first + batch, 52)))
+        plan.load_committed(infos, 0)
+        plan.change(Changes(first + len(infos) - 1, accepted=infos), 0)
     assert plan.backlog.count(queue) > 0
-    assert queue.loaded + plan.backlog.count(queue) == 50
+    assert queue.loaded + plan.backlog.count(queue) == 51
+
+
+def test_a_message_that_is_noted_at_commit_and_read_too_early_comes_back_with_its_change() -> None:
+    plan = schedule(loaded_max=16)
+    older = tuple(message(number) for number in range(1, 9))
+    plan.change(Changes(8, accepted=older), 0)
+    plan.load_committed([message(9)], 0)
+    assert plan.backlog.noted == 1
+    for _ in older:
+        assert take(plan) is not None
+    search = plan.begin_search(0)
+    assert search is not None
+    plan.end_search(search, [], 0, 0)
+    plan.change(Changes(9, accepted=(message(9),)), 0)
+    job = take(plan)
+    assert job is not None
+    assert job.item.info.id == message_id(9)
+
+
+def test_other_mail_is_taken_at_its_commit_while_a_mailing_fills_memory() -> None:
+    plan = schedule(loaded_max=20)
+    plan.change(Changes(1, accepted=(message(1, *[f"{number}@example.org" for number in range(20)]),)), 0)
+    assert take(plan) is not None
+    plan.load_committed([replace(message(2, "ann@one.example"), auth="anna")], 0)
+    assert take(plan) is not None
 
 
 def test_a_message_announced_at_commit_and_then_held_is_not_taken() -> None:
