@@ -31,6 +31,8 @@ from smtpraft.spool.types import MessageInfo, Recipient
 
 log = logging.getLogger("smtpraft.node.outgoing.sessions")
 
+QUICK_S: Final = 0.05
+"""After a delivery that took longer, a session gets only one job in advance. Urgent mail cannot pass those jobs."""
 ALONE_FROM: Final = 2
 """Messages that have lost this many workers are sent one at a time, so that the others do not share the blame."""
 ALONE_WAIT_S: Final = 10.0  # the message before may be at a server that does not answer
@@ -156,6 +158,7 @@ class RemotePipeline:
         self._offered: dict[int, Attempt] = {}
         """By ticket, in order."""
         self._offered_max = OFFERED_MAX if queue.pace is None else 1  # a paced attempt begins at its turn
+        self._is_quick = True
         self._left: list[Attempt] = []
         self._over: asyncio.Future[None] = self._loop.create_future()
 
@@ -210,6 +213,7 @@ class RemotePipeline:
         self._connection.take_state(event.state)
         self._source.conclude(attempt.job, answered, attempt.content, self._peer, event.seconds)
         self._source.session_worked(self._queue)
+        self._is_quick = event.seconds < QUICK_S
         self._offer_from(self._next_job())
 
     def _next_job(self) -> Job | None:
@@ -217,6 +221,7 @@ class RemotePipeline:
         if (
             not self._connection.usable
             or count >= self._offered_max
+            or (count > 1 and not self._is_quick)
             or is_turn_over(self._connection, queue)
             or (count and len(queue.ready) < queue.connections)
         ):
