@@ -41,6 +41,7 @@ SQLITE_VERSION_MIN: Final = 3_051_003
 WAL_KEPT_BYTES: Final = 32 * 1024 * 1024
 BUSY_MS: Final = 10_000  # an operator may open the file with other tools
 CACHE_KIB: Final = 16 * 1024
+PARTS_PER_DELETE: Final = 8  # SQLite keeps each page that a statement overwrites in memory, until that statement ends
 ZEROING_LEAVES_BYTES: Final = 256 * 1024 * 1024  # of free space; by default, a disk with less is close to nearly full
 
 HISTORY_MESSAGES: Final = 10_000
@@ -384,7 +385,8 @@ class Store:
         if not (self.zeroes_bodies and self._has_room_to_zero(parts)):
             self._cursor.execute("PRAGMA secure_delete = FAST").fetchall()
         try:
-            self._each("DELETE FROM bodies WHERE part", parts)
+            for start in range(0, len(parts), PARTS_PER_DELETE):
+                self._each("DELETE FROM bodies WHERE part", parts[start : start + PARTS_PER_DELETE])
         finally:
             self._cursor.execute("PRAGMA secure_delete = ON").fetchall()
 

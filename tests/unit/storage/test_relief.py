@@ -93,6 +93,27 @@ def test_the_database_releases_the_space_of_removed_mail(tmp_path: Path) -> None
     store.close()
 
 
+@pytest.mark.parametrize("zeroes_bodies", [True, False])
+def test_deleting_a_backlog_takes_no_memory_for_its_texts(tmp_path: Path, zeroes_bodies: bool) -> None:
+    """A node that was killed for that would replay the same entries, and be killed again."""
+    store = Store(str(tmp_path / "queue.db"))
+    store.open()
+    store.zeroes_bodies = zeroes_bodies
+    parts = list(range(1, 81))
+    with store.transaction():
+        for number in parts:
+            store.put_body(number, bytes([number]) * MIB)
+    store.cursor().execute("CREATE TEMP TRIGGER as_for_the_total AFTER DELETE ON bodies BEGIN SELECT 1; END")
+    used_bytes = apsw.memory_used()
+    apsw.memory_high_water(reset=True)
+    with store.transaction():
+        store.set_copied(1)
+        store.delete_bodies(parts)
+    assert store.cursor().execute("SELECT count(*) FROM bodies").get == 0
+    assert apsw.memory_high_water() - used_bytes < 24 * MIB
+    store.close()
+
+
 WITHOUT_DESCRIPTORS = """
 import os, sys
 from smtpraft.storage import RealDisk
