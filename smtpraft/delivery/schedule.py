@@ -595,23 +595,23 @@ class Schedule:
 
     def resume(self, job: Job, now_ms: int) -> None:
         """Give back a job whose attempt has not begun. It keeps its turn."""
-        if not (job.current and self._fits_routes(job.item)):
-            self.put_back(job, now_ms)
-            return
-        assert job.state is _BUSY
-        job.recipients = ()
-        job.state = _READY
-        job.queue.ready.resume(job)
+        if self._make_ready_again(job, now_ms):
+            job.queue.ready.resume(job)
 
     def set_aside(self, job: Job, now_ms: int) -> None:
         """Like `resume`, for a large job that must first wait for room at its destination."""
+        if self._make_ready_again(job, now_ms):
+            job.queue.large.set_aside(job, job.stream)
+
+    def _make_ready_again(self, job: Job, now_ms: int) -> bool:
+        """Return True if the job is READY, and the caller must queue it. If its message has changed, it is put back."""
         if not (job.current and self._fits_routes(job.item)):
             self.put_back(job, now_ms)
-            return
+            return False
         assert job.state is _BUSY
         job.recipients = ()
         job.state = _READY
-        job.queue.large.set_aside(job, job.stream)
+        return True
 
     def doubt(self, job: Job) -> None:
         """Take back a job whose message was not found. It waits until the message has been read again."""
