@@ -43,8 +43,8 @@ SICK: Final = (
     Bug(
         "a cluster with a majority is healthy",
         "admin/troubles/rules.py",
-        "    if not troubles:\n",
-        "    if not troubles or facts.has_quorum:\n",
+        "    troubles = [each for each in found if each.level != _NOTICE]\n",
+        "    troubles = [each for each in found if each.level != _NOTICE and not facts.has_quorum]\n",
         needs="hung-disk",
     ),
     Bug(
