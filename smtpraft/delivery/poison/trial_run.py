@@ -13,6 +13,7 @@ from typing import Final
 
 from smtpraft.delivery import addresses, maildir
 from smtpraft.delivery.attempt import OutgoingMail
+from smtpraft.delivery.content.lines import PiecewiseSurvey
 from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.routes import Routes
@@ -34,6 +35,7 @@ def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:  
     """Prepare the message for a Maildir, for `send_as`, and for servers with all and no extensions. Return nothing."""
     text = MailText(content, smtputf8=info.smtputf8)
     form = text.unconverted
+    deque(map(PiecewiseSurvey().add, content), maxlen=0)
     deque(map(DotStuffer().block, pieces_in(form.blocks)), maxlen=0)
     deque(maildir.local_text(text.blocks), maxlen=0)
     recipients = [recipient.address for recipient in info.recipients]

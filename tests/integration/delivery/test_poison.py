@@ -7,11 +7,12 @@ import asyncio
 import pytest
 
 from smtpraft.delivery import bounce
+from smtpraft.delivery.content.lines import PiecewiseSurvey
 from smtpraft.delivery.destination import AWAITING_TRIAL_MAX
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, OutcomeBuilder
 from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
-from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox, StepKilled
+from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox, StepFailed, StepKilled
 from smtpraft.spool.types import DsnRequest, MessageInfo, RecipientState
 from tests.integration.delivery.failing_sandbox import EIGHT_BIT, Scripted
 from tests.rig.parts.delivery import DeliveryRig, report_of
@@ -99,6 +100,17 @@ async def test_a_message_whose_step_is_killed_is_tried_again_and_not_held(rig: D
         await rig.queue.wait_empty()
     assert [each.recipients[0] for each in sink.received].count(A) == 1
     assert step == "notification" or "may be out of memory" in str(rig.queue.outcomes[0])
+
+
+async def test_a_trial_run_finds_a_bug_in_the_first_pass_over_a_long_text(rig: DeliveryRig, monkeypatch) -> None:
+    def with_bug(self, block: bytes) -> None:
+        raise StepFailed("the first pass broke")
+
+    monkeypatch.setattr(PiecewiseSurvey, "add", with_bug)
+    async with Sink() as sink, rig.deliver(("*", sink.url)):
+        taken_over(rig, CONTENT + b"a line\r\n" * 10_000)
+        await wait_only_held(rig)
+    assert sink.sessions == []
 
 
 async def test_released_poison_gets_a_trial_run_again(rig: DeliveryRig) -> None:
