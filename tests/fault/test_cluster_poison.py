@@ -1,6 +1,6 @@
 """A bug that one message triggers, on three real nodes with mail flowing: it stops one node at most.
 
-With `smtp.workers` it stops one worker, and no node.
+With `smtp.workers`, a bug in sending the text stops one worker, and no node.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ from .figures import Figures
 pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180)]
 
 READS_ALL_MAIL = "smtpraft.delivery.content.text:suits_all"
+SENDS_ALL_MAIL = "smtpraft.protocols.mail.body:stuffed"
+"""Takes the place of `READS_ALL_MAIL` with workers, where the node itself examines what leaves the fast path."""
 CONVERTS = "smtpraft.delivery.content.mime:fitted"
 POISON = poisoned.MARK + b"\r\n" + b"a line that is too long " * 50 + b"\r\n"
 
@@ -54,11 +56,12 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
 ) -> None:
     switch = directory / "bug"
     switch.touch()
+    planted = SENDS_ALL_MAIL if workers and function == READS_ALL_MAIL else function
     expected = ["poison message, held", "worker=0 ended status=", "worker=0 is silent"]
     async with Stage(directory, expected=expected, start=False) as stage:
         cluster = stage.cluster
         for node in cluster.nodes:
-            node.launcher = [sys.executable, "-P", poisoned.__file__, effect, function, str(switch), str(cpu_s)]
+            node.launcher = [sys.executable, "-P", poisoned.__file__, effect, planted, str(switch), str(cpu_s)]
         await cluster.start()
         victim = await cluster.leader()
         survivor, _ = others = cluster.others(victim)
@@ -82,7 +85,7 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
                 await stage.restart(outage)
             await until(is_held, "the message is held", limit_s=90)
             figures.add(
-                f"poison that {effect} in {function.partition(':')[2]}, workers={workers}: held after",
+                f"poison that {effect} in {planted.partition(':')[2]}, workers={workers}: held after",
                 [time.monotonic() - began],
                 "s",
             )
@@ -121,7 +124,7 @@ async def test_a_worker_that_spins_in_c_does_not_outlive_its_node_for_ever(direc
     switch.touch()
     async with Stage(directory, count=1, settings={"SMTP__WORKERS": "1"}, start=False) as stage:
         [node] = stage.cluster.nodes
-        node.launcher = [sys.executable, "-P", poisoned.__file__, "spins", READS_ALL_MAIL, str(switch), "0.5"]
+        node.launcher = [sys.executable, "-P", poisoned.__file__, "spins", SENDS_ALL_MAIL, str(switch), "0.5"]
         await stage.cluster.start()
         [worker] = worker_pids(node)
         try:
