@@ -79,8 +79,11 @@ class Sink:
         self.extensions = extensions
         self.delay_s = delay_s or {}
         self.reads_text = asyncio.Event()
-        """While a test keeps it cleared, nothing is read after a 354."""
+        """While a test keeps it cleared, no more than `pause_at_bytes` is read after a 354."""
         self.reads_text.set()
+        self.pause_at_bytes = 0
+        self.holds: dict[str, asyncio.Event] = {}
+        """By stage. The reply waits until the event is set."""
         self.receive_bytes = receive_bytes
         """SO_RCVBUF, or 0 for the default."""
         self.tls = tls
@@ -255,12 +258,14 @@ class _Conversation:
         if not await self._answer("data", "", "354 go ahead"):
             return
         await self._answer("text", "", "")
+        text = bytearray()
         if not self._sink.reads_text.is_set():
+            text += await self._reader.readexactly(self._sink.pause_at_bytes)
+            self._session.got += text
             transport = cast("asyncio.Transport", self._writer.transport)
             transport.pause_reading()
             await self._sink.reads_text.wait()
             transport.resume_reading()
-        text = bytearray()
         while not (text.endswith(b"\r\n.\r\n") or text == b".\r\n"):
             lines = await self._reader.readuntil(b".\r\n")
             self._session.got += lines
@@ -281,6 +286,8 @@ class _Conversation:
 
     async def _answer(self, stage: str, said: str, reply: str, take: Callable[[], None] | None = None) -> bool:
         """Send the rule's reply, or else `reply`. If it is positive, call `take` first and return True."""
+        if hold := self._sink.holds.get(stage):
+            await hold.wait()
         if delay_s := self._sink.delay_s.get(stage, 0.0):
             await asyncio.sleep(delay_s)
         told = self._sink.rule(stage, said)
