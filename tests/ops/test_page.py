@@ -433,6 +433,7 @@ def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, rig
     def totals(node: Any, period: str = "hour") -> list[int]:
         chart = rig.ask(node, f"/v1/charts?period={period}")
         chart["refused"] = [sum(chart["refused"]) - sum(chart["refused_for_now"])]
+        chart["delivered"] = [sum(chart["delivered"]) - sum(chart["notifications"])]
         return [sum(chart[name]) for name in series]
 
     rig.restart(second)
@@ -578,9 +579,9 @@ def test_the_headline_shows_an_ageing_queue_but_not_a_few_messages_for_a_dead_do
 ) -> None:
     first, second, _ = rig.nodes
     rig.zone.names["direct.example"] = {"*": "SERVFAIL"}
-    for _ in range(4):
+    for _ in range(3):
         rig.send(second, "emil@direct.example")
-    deferred(rig)
+    deferred(rig)  # the routes add up, so a fifth message would be a trouble
     until_blocking(lambda: rig.ask(first, "/v1/overview")["queue"]["oldest_age_s"] > AGED_S + 1.5)
     page.wait_text("#destination-rows", "down")
     page.wait_text("#most-mail-rows", "mx:direct.example")

@@ -14,7 +14,8 @@ async function loadCharts() {
     const answer = await talk(`/v1/charts?period=${period}`);
     if (!answer.ok) return;
     const refused = answer.refused.map((count, at) => Math.max(0, count - answer.refused_for_now[at]));
-    charts[period] = { ...answer, refused, [FOR_NOW]: answer.refused_for_now, names: ["accepted", "delivered", "deferred", "returned", "refused", FOR_NOW] };
+    const delivered = answer.delivered.map((count, at) => count - (answer.notifications?.[at] ?? 0));  // as in the headline
+    charts[period] = { ...answer, delivered, refused, [FOR_NOW]: answer.refused_for_now, names: ["accepted", "delivered", "deferred", "returned", "refused", FOR_NOW] };
   }));
   if (last) drawTiles(last);
   drawCharts();

@@ -30,6 +30,7 @@ AGED_MS: Final = 3_600_000  # greylisting is over by then
 REPLIES_MAX: Final = 20  # the commonest reply is chosen from so many
 RECIPIENTS_PER_S: Final = 2000
 STEP: Final = 50  # messages in one read, and recipients or routes between two pauses
+UNDER_WAY_MS: Final = 2000  # younger mail without a reply is being sent, and does not count for its destination
 APPLIED_MS: Final = 2000  # a message may be tried before the database has it
 
 
@@ -123,7 +124,8 @@ class WaitingMail:
                 if work % STEP == 0:
                     await asyncio.sleep(STEP / RECIPIENTS_PER_S)
             for name, reply in replies.items():
-                tallies.add(name, reply, _waits_since_ms(info))
+                if reply or began_ms - info.accepted_ms >= UNDER_WAY_MS:
+                    tallies.add(name, reply, _waits_since_ms(info))
         self._finished, self._running = self._running, {}
         self.by_destination = tallies.largest()
         for place, record in enumerate(list(self._records.by_route.values()), start=1):

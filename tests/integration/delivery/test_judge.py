@@ -419,6 +419,16 @@ async def test_the_destinations_count_each_message_once_and_also_what_no_rule_co
         ]
 
 
+async def test_mail_in_its_first_moments_does_not_count_for_its_destination(rig, tmp_path):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = lambda *_: HANG
+        await send(office, [SHOP])
+        for expected in ([], [DestinationMail(office.sink.url, waiting=1, oldest_age_s=2)]):
+            await office.delivery.waiting.scan()
+            assert (await office.own.report(NO_ARGUMENTS)).destinations == expected
+            await asyncio.sleep(2)
+
+
 async def test_greylisting_is_a_trouble_only_after_an_hour(rig, tmp_path):
     async with office_of(rig, tmp_path, "plain") as office:
         office.refuse = at_dot("450 4.2.0 Greylisted")

@@ -31,7 +31,7 @@ log = logging.getLogger("smtpraft.simulator.mail.status")
 
 NOT_SIMULATED: Final = ("clock", "certificate")
 """These troubles depend on the real clock, or on parts that a simulated node lacks."""
-ABOUT_OUTCOMES: Final = ("refusals", "kept", "lost")
+ABOUT_OUTCOMES: Final = ("refusals", "ageing", "kept", "lost")
 """Simulated destinations refuse mail at random. These troubles would hide that a sick node is called healthy."""
 
 
