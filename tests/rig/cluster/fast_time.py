@@ -10,24 +10,31 @@ import runpy
 import sys
 from pathlib import Path
 
-DAY_S = 86_400
+DAY_MS = 86_400_000
 
 
 class FastTime:
-    """The days that have passed, in one byte that all nodes share."""
+    """The time that the test has let pass, in one number that all nodes share."""
 
     def __init__(self, path: Path) -> None:
         self.program = (sys.executable, "-P", __file__, str(path))
         with path.open("a+b") as file:
-            file.truncate(1)
-            self._shared = mmap.mmap(file.fileno(), 1)
+            file.truncate(8)
+            self._shared = memoryview(mmap.mmap(file.fileno(), 8)).cast("q")
+
+    @property
+    def passed_ms(self) -> int:
+        return self._shared[0]
 
     @property
     def days(self) -> int:
-        return self._shared[0]
+        return self.passed_ms // DAY_MS
+
+    def pass_ms(self, count: int) -> None:
+        self._shared[0] += count
 
     def pass_days(self, count: int) -> None:
-        self._shared[0] += count
+        self.pass_ms(count * DAY_MS)
 
 
 def _serve(time: FastTime) -> None:
@@ -38,7 +45,7 @@ def _serve(time: FastTime) -> None:
     from smtpraft.spool.machine import SpoolMachine
 
     def give_clock(kind: type, parameter: str) -> None:
-        init, clock = kind.__init__, {parameter: lambda: passed_s() + time.days * DAY_S}
+        init, clock = kind.__init__, {parameter: lambda: passed_s() + time.passed_ms / 1000}
         kind.__init__ = lambda *arguments, **named: init(*arguments, **named | clock)
 
     give_clock(Timekeeper, "passed")

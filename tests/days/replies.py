@@ -1,0 +1,39 @@
+"""The failures that the servers of a day give, as the product's SMTP client would report them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from smtpraft.delivery.attempt import RCPT, RecipientResult, Reply, answer_of, failed, unreached
+
+
+def _at_rcpt(code: int, text: str) -> RecipientResult:
+    return answer_of(Reply(code, text), RCPT)
+
+
+TIMEOUT: Final = unreached("4.4.1", "connection timed out", "connect")
+SERVFAIL: Final = unreached("4.4.3", "SERVFAIL", "DNS")
+NXDOMAIN: Final = failed("5.1.2", "there is no domain of that name", "DNS")
+
+NO_USER: Final = _at_rcpt(550, "5.1.1 User unknown")
+DENIED: Final = _at_rcpt(550, "5.4.1 Access denied")
+NO_DOMAIN: Final = _at_rcpt(450, "4.1.2 Domain not found")
+GREYLISTED: Final = _at_rcpt(450, "4.2.0 Greylisted")
+FULL: Final = _at_rcpt(452, "4.2.2 Over quota")
+FULL_FOR_GOOD: Final = _at_rcpt(552, "5.2.2 Over quota")
+TOO_BIG: Final = _at_rcpt(552, "5.3.4 Message too big")
+
+# The product knows none of these words.
+ODD_GREYLISTED: Final = _at_rcpt(451, "4.7.1 Come back soon")
+ODD_FULL: Final = _at_rcpt(451, "4.3.0 Cannot store this")
+ATTACHMENT: Final = _at_rcpt(552, "5.7.0 Blocked attachment")
+SPAM: Final = _at_rcpt(550, "5.7.1 This looks like spam")
+SUSPECT: Final = _at_rcpt(421, "4.7.28 Unsolicited mail")
+BUSY: Final = _at_rcpt(451, "4.3.0 Temporary failure")
+THROTTLED: Final = _at_rcpt(421, "4.7.0 Too much mail")
+POLICY: Final = _at_rcpt(554, "5.7.1 Refused by policy")
+
+
+def quoted(answer: RecipientResult) -> str:
+    """Return an answer as the queue stores it."""
+    return f"{answer.code or ''} {answer.text}".lstrip()
