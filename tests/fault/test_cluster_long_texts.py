@@ -26,7 +26,7 @@ import pytest
 from smtpraft.admin.client.exits import Exit
 from smtpraft.delivery.texts.parts import CACHE_BYTES_MAX
 from tests.rig.cluster.commands import run
-from tests.rig.cluster.fast_time import DAY_S, FastTime
+from tests.rig.cluster.fast_time import DAY_MS, FastTime
 from tests.rig.cluster.nodes import PATIENT, WAIT_S, RigNode, Stage, log_of
 from tests.rig.cluster.workers import pids
 from tests.rig.servers.smtp_server import EXTENSIONS, Sink
@@ -207,7 +207,9 @@ async def test_a_text_goes_on_from_the_database_after_compaction(directory: Path
 
 @with_and_without_workers()
 async def test_a_text_goes_on_after_erasing_has_removed_its_segments(directory: Path) -> None:
-    async with staged(directory, {"DELIVERY__EXPIRE_S": str(20 * DAY_S)}, start=False, forks=False) as transfer:
+    async with staged(
+        directory, {"DELIVERY__EXPIRE_S": str(20 * DAY_MS // 1000)}, start=False, forks=False
+    ) as transfer:
         time, cluster = FastTime(directory / "days"), transfer.stage.cluster
         for node in cluster.nodes:
             node.program = time.program

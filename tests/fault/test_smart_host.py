@@ -34,7 +34,7 @@ from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-(EXAMPLE,) = [block.text for block in manual.blocks("relay.md") if block.section == "OAuth"]
+(EXAMPLE,) = [block.text for block in manual.blocks("relay.md") if (block.section, block.language) == ("OAuth", "toml")]
 MAILBOX, FAR = "relay@example.org", "bob@far.example"
 QUOTA: Final = 20
 BOUNCE = "Undelivered Mail Returned to Sender"
