@@ -173,7 +173,7 @@ class SmtpConnection(OutgoingSession):
         return answers if self._failed_tls is None else [self._unless_for_tls(answer) for answer in answers]
 
     async def verify(self, recipients: Sequence[str], sender: str = "") -> list[RecipientResult]:
-        """Probe up to 100 recipients with MAIL and RCPT, without sending a message."""
+        """Probe recipients with MAIL and RCPT, without sending a message."""
         self.messages += 1
         transaction = OutgoingMail("", sender, recipients, MailText(()), lambda: True, lambda: True)
         plan = EnvelopePlan(transaction, transaction.text.unconverted, self.extensions, self.peer)
@@ -243,7 +243,8 @@ class SmtpConnection(OutgoingSession):
         """
         answer = answer_of(data, DATA)
         is_out_of_step = data.is_positive or any(reply.is_intermediate for reply in self.replies)
-        may_be_for_another = plan.accepted > 0 and len(plan.commands) > 2
+        would_bounce = answer.verdict is DeliveryStatus.FAILED or plan.has_failures  # a shifted deferral does no harm
+        may_be_for_another = would_bounce and plan.accepted > 0 and len(plan.commands) > 2
         unexpected = deferred("4.5.0", f"unexpected reply to DATA: {data.code} {answer.text}", DATA)
         if self.messages > 1 and (is_out_of_step or may_be_for_another):
             self.abort()  # the server may take further commands for text
@@ -526,6 +527,11 @@ class EnvelopePlan:
     def accepted(self) -> int:
         """The number of accepted recipients that wait for the reply to the final dot."""
         return self._answers.count(None)
+
+    @property
+    def has_failures(self) -> bool:
+        """True if a recipient has been refused for good."""
+        return any(answer is not None and answer.verdict is DeliveryStatus.FAILED for answer in self._answers)
 
     def settle(self, answer: RecipientResult) -> None:
         """Record `answer` for every recipient that has none yet."""

@@ -106,3 +106,12 @@ async def test_a_stray_reply_of_a_mail_store_is_no_receipt(
         "second@example.org": (DELIVERED, 1 if second == OK else 2),
     }
     assert [received.recipients for received in sink.received].count(["second@example.org"]) == 1
+
+
+async def test_a_server_that_defers_at_data_keeps_its_connection(rig: DeliveryRig) -> None:
+    """It may be asking for less. A deferral that was meant for another recipient returns no mail."""
+    sink = Sink(lambda stage, said: "451 4.7.0 slow down" if stage == "data" else OK)
+    async with sink, rig.deliver(("*", sink.url), connections_per_route=1, retry_s=[600.0]):
+        queue_all(rig, "ordinary", [["a@example.org", "b@example.org"]] * 3)
+        await rig.queue.wait(lambda: len(rig.queue.outcomes) == 3)
+    assert [session.commands.count("DATA") for session in sink.sessions] == [3]
