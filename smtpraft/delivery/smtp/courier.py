@@ -512,6 +512,9 @@ class SmtpCourier:
             connection.site.when_wanted(self._queue.wake_idle)
             self._queue.site_connections_max = connection.site.site.limit
             self._return_large_job()
+        if self._is_displaced:  # too late to interrupt the connect. The courier that takes this place is waiting.
+            self._leave()
+            raise Abandoned
         self._source.kick(self._queue)  # the server is up, so more couriers may start
         return connection
 

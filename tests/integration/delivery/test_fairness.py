@@ -299,6 +299,23 @@ async def test_streams_of_large_mail_take_turns_at_a_destination(site, login, se
     assert set(others) <= site.arrived().keys()
 
 
+async def test_a_courier_that_is_displaced_just_as_its_session_opens_ends_all_the_same(rig, monkeypatch):
+    async def open_and_be_displaced(*arguments, **options):
+        connection = await open_session(*arguments, **options)
+        if len(sink.sessions) == 1:
+            [first] = delivery._dispatcher._sessions
+            assert first.displace()
+        return connection
+
+    async with Sink() as sink, rig.deliver(("*", sink.url)) as delivery:
+        rig.queue.accept(["u@example.org"])
+        [queue] = delivery.destinations
+        open_session = queue.servers.connect
+        monkeypatch.setattr(queue.servers, "connect", open_and_be_displaced)
+        [mail] = await sink.wait_received(1, PATIENCE_S)
+    assert mail.session == 1
+
+
 @pytest.mark.parametrize("event", ["nothing", "deleted", "suspended", "outage", "rerouted", "stop"])
 async def test_thousands_of_large_jobs_are_set_aside_once_and_none_is_forgotten(rig, monkeypatch, event):
     monkeypatch.setattr(courier, "LARGE_BYTES", 10)
