@@ -170,7 +170,7 @@ class MaildirCourier:
         return jobs
 
     async def _work(self, jobs: list[Job]) -> None:
-        async with self._source.texts.room_for(jobs):
+        async with self._source.texts.room_for_maildir(jobs):
             contents: list[tuple[Job, list[bytes]]] = []
             for job in jobs:
                 try:

@@ -129,7 +129,7 @@ class PoisonGuard:
                 raise StepKilled("worker processes were killed while sending it")
             raise StepFailed(f"{WORKERS_LOST_MAX} worker processes ended while sending it")
         info = job.item.info
-        async with self._source.texts.room_for([job]), self._places:
+        async with self._source.texts.room_for_trial(job), self._places:
             content = self._source.body_in_memory(info) or await self._source.body(info)
             await self._sandbox.run(rehearsal, info, content)
 

@@ -1,7 +1,8 @@
 """A limit on memory for work that waits for no other server, so that the memory is soon free again.
 
 It is shared by the rule of `fairness`. A text gets room as long as its sender and its route have any left, so the last
-text may exceed the limit, and no text is too large for it.
+text may exceed the limit, and no text is too large for it. A text of half the limit makes the others of its sender or
+its route wait until it is done.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from typing import Final
 from smtpraft.delivery.fairness import Flow, Shares, Turns
 
 WHOLE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The limit for whole texts: in conversions, in trial runs, for `send_as` and for Maildirs."""
+"""The limit for whole texts in conversions, trial runs and `send_as`: once for large texts, and once for the others.
+Maildirs have it once more, because their disk may hang.
+"""
 UNCOUNTED_BYTES_MAX: Final = 32 * 1024  # so little never waits: the number of couriers bounds it
 
 
@@ -31,7 +34,7 @@ class MemoryLimit:
         return self._shares.used
 
     @contextlib.asynccontextmanager
-    async def room(self, flow: Flow, size_bytes: int, *, line: str) -> AsyncIterator[None]:
+    async def room(self, flow: Flow, size_bytes: int, *, line: str = "") -> AsyncIterator[None]:
         """Wait for room, and hold it during the block. Never ask the same limit for more meanwhile: that deadlocks.
 
         Requests of one `flow` keep their order within each `line`, and its lines take turns.

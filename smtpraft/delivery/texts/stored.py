@@ -42,13 +42,16 @@ class StoredTexts:
     def __init__(self, parts: PartCache, files: TextFiles) -> None:
         self.parts = parts
         self.files = files
-        self._whole = MemoryLimit(WHOLE_BYTES_MAX)
+        self._for_small = MemoryLimit(WHOLE_BYTES_MAX)
+        self._for_large = MemoryLimit(WHOLE_BYTES_MAX)
+        self._for_maildirs = MemoryLimit(WHOLE_BYTES_MAX)
         self._open: dict[MessageId, StoredText] = {}
 
     @property
     def used_bytes(self) -> int:
         """The memory for texts, without what each connection holds."""
-        return self._whole.used_bytes + self.parts.used_bytes + self.files.memory_bytes
+        whole_bytes = self._for_small.used_bytes + self._for_large.used_bytes + self._for_maildirs.used_bytes
+        return whole_bytes + self.parts.used_bytes + self.files.memory_bytes
 
     def open(self, job: Job) -> StoredText:
         """Return the job's text, for the caller to `release`. Nothing is read yet."""
@@ -66,14 +69,19 @@ class StoredTexts:
             del self._open[text.info.id]
             text.close()
 
-    def room_for(self, jobs: Sequence[Job]) -> contextlib.AbstractAsyncContextManager[None]:
-        """Hold room for the whole texts of `jobs`. Ask for no more meanwhile, and wait for no other server."""
-        largest = max(jobs, key=lambda job: job.item.info.size_bytes)
-        return self.room(_flow_of(largest), sum(job.item.info.size_bytes for job in jobs))
-
     def room(self, flow: Flow, size_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
-        """Like `room_for`. An invoice does not wait for all of its sender's attachments: the two take turns."""
-        return self._whole.room(flow, size_bytes, line="large" if size_bytes > LARGE_BYTES else "small")
+        """Hold room for a whole text. Ask for no more meanwhile, and wait for no other server."""
+        limit = self._for_large if size_bytes > LARGE_BYTES else self._for_small
+        return limit.room(flow, size_bytes)
+
+    def room_for_trial(self, job: Job) -> contextlib.AbstractAsyncContextManager[None]:
+        """Like `room`, for the text of `job`."""
+        return self.room(_flow_of(job), job.item.info.size_bytes)
+
+    def room_for_maildir(self, jobs: Sequence[Job]) -> contextlib.AbstractAsyncContextManager[None]:
+        """Hold room for the whole texts of a batch. Taking it text by text would deadlock."""
+        largest = max(jobs, key=lambda job: job.item.info.size_bytes)
+        return self._for_maildirs.room(_flow_of(largest), sum(job.item.info.size_bytes for job in jobs))
 
 
 class StoredText:

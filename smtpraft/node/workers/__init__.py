@@ -1,8 +1,8 @@
 """SMTP in separate processes (`smtp.workers`): the workers, their supervisor, and the protocol between them.
 
-Workers run incoming and outgoing sessions with their TLS, logins at relays, DKIM signing, conversions, and the DNS
-queries and MTA-STS requests of `mx:` routes. The main process keeps the Raft log, the queue, scheduling, limits,
-outages, the choice of servers, the caches of DNS and MTA-STS, Maildirs, notifications, users' logins, recipient
+Workers run incoming and outgoing sessions with their TLS, logins at relays, DKIM signing, and the DNS queries and
+MTA-STS requests of `mx:` routes. The main process keeps the Raft log, the queue, scheduling, limits, outages, the
+choice of servers, the caches of DNS and MTA-STS, Maildirs, conversions, notifications, users' logins, recipient
 lookups, and DNS lookups of a route's host.
 
 Outgoing connections are spread over the workers, even if every connection goes to the same relay or mail store. A

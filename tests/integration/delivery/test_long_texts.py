@@ -13,6 +13,7 @@ import pytest
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.attempt import TextUnavailable
 from smtpraft.delivery.content.text import PIECE_BYTES, Form
+from smtpraft.delivery.couriers import MaildirCourier
 from smtpraft.delivery.smtp import client
 from smtpraft.delivery.texts import files, parts, stored
 from smtpraft.delivery.texts.pieces import pieces_of
@@ -308,7 +309,7 @@ async def test_no_dot_follows_a_file_that_has_changed(rig, tmp_path, harm):
 
 async def test_conversions_share_a_limit_and_a_small_one_passes_its_senders_large_ones(rig, monkeypatch):
     large = [*PARTS * 3, EIGHT_BIT[-1]]
-    monkeypatch.setattr(stored, "WHOLE_BYTES_MAX", 2 * sum(map(len, large)))
+    monkeypatch.setattr(stored, "WHOLE_BYTES_MAX", len(PART))  # one large text exceeds it
     began = []
 
     class Slow(InProcess):
@@ -324,8 +325,22 @@ async def test_conversions_share_a_limit_and_a_small_one_passes_its_senders_larg
         await asyncio.sleep(0.5)
         small = rig.queue.accept([A], [PARTS[0], EIGHT_BIT[-1]])
         await rig.queue.wait_empty(60)
-    assert [size_bytes for _, size_bytes in began].index(small.size_bytes) <= 2
+    assert [size_bytes for _, size_bytes in began].index(small.size_bytes) == 1
     assert len({at_s for at_s, size_bytes in began if size_bytes != small.size_bytes}) == 5  # one after the other
+
+
+async def test_a_maildir_that_hangs_with_a_large_text_stops_no_conversion(rig, tmp_path, monkeypatch):
+    async def hanging_deposit(self, contents):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(stored, "WHOLE_BYTES_MAX", len(PART))
+    monkeypatch.setattr(MaildirCourier, "_deposit", hanging_deposit)
+    routes = [("home.example", f"maildir:{tmp_path}/mail")]
+    async with Sink(extensions=()) as sink, rig.deliver(*routes, ("*", sink.url)):
+        rig.queue.accept(["ann@home.example"], PARTS * 3)
+        await asyncio.sleep(1)
+        rig.queue.accept([A], [*PARTS * 3, EIGHT_BIT[-1]])
+        await sink.wait_received(1, 1)
 
 
 async def test_a_long_header_waits_for_its_server_in_a_file(rig, tmp_path):
