@@ -44,7 +44,7 @@ EVENTS_S: Final = 1.5
 _LEFT_OUT: Final = "(left out)"
 _QUOTING: Final = frozenset(
     {("destinations", "down"), ("destinations", "suspended"), ("troubles", "details"), ("settings_differences", "text")}
-    | {("smtp.handlers", "args"), ("delivery.routes", "user"), ("nodes", "problem")}
+    | {("smtp.handlers", "args"), ("delivery.routes", "user"), ("nodes", "problem"), ("destinations", "reply")}
     | {("smtp.rules", key) for key in RuleSettings.__struct_fields__ if key not in ("name", "skip")}
 )
 """Each is the name of a list, and a field of its entries."""

@@ -122,7 +122,10 @@ def test_a_report_has_no_address_login_or_quoted_text(server: Server, tmp_path: 
             {"name": "lmtp://store:24", "down": None, "suspended": None},
         ],
         "settings_differences": [{"setting": "smtp.unlimited_users", "text": 'mx2 lacks "private"'}],
-        "health": {"troubles": [{"kind": "relay", "title": f"{relay} is down", "details": ["535 no user private"]}]},
+        "health": {
+            "troubles": [{"kind": "relay", "title": f"{relay} is down", "details": ["535 no user private"]}],
+            "destinations": [{"name": "mx:example.net", "reply": "550 5.1.1 User private unknown"}],
+        },
         "of_a_later_release": ["mail for <privaté@example.org> waits"],
     }
     server.reply = lambda: json.dumps(view, ensure_ascii=False).encode() if "overview" in server.paths[-1] else b"{}"
