@@ -130,13 +130,14 @@ class ActionView(Struct, frozen=True):
     body: dict[str, Any]
 
 
-_RETRY: Final = ActionView("Retry now", "All deferred mail is tried again now.", "/v1/queue/flush", {"all": True})
-_RETRY_AND_FORGET: Final = ActionView(
-    "Mark as repaired",
-    f"{_RETRY.effect} The mail that was returned so far no longer counts, and is not sent again.",
-    _RETRY.path,
-    _RETRY.body,
+_RETRY: Final = ActionView(
+    "Retry now",
+    "All deferred mail is tried again now. Mail that was returned so far is not sent again, and no longer counts as a "
+    "trouble.",
+    "/v1/queue/flush",
+    {"all": True},
 )
+_MARK_REPAIRED: Final = ActionView("Mark as repaired", _RETRY.effect, _RETRY.path, _RETRY.body)
 
 
 class TroubleView(Struct):
@@ -650,7 +651,7 @@ def _harm(facts: ClusterFacts) -> Iterator[TroubleView]:
         f"Mail does not arrive: {', and '.join(counts)}",
         [f"The most frequent reply: {reply}"],
         remedy,
-        [_RETRY_AND_FORGET if returned else _RETRY],
+        [_MARK_REPAIRED if returned else _RETRY],
     )
 
 
