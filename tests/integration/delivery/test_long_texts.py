@@ -19,6 +19,7 @@ from smtpraft.delivery.texts import files, parts, stored
 from smtpraft.delivery.texts.pieces import pieces_of
 from smtpraft.errors import Stopped
 from smtpraft.node.signing import DeliverySigner
+from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.runtime.sandbox import InProcess
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.types import DsnRequest, RecipientState
@@ -175,6 +176,19 @@ async def test_pieces_that_do_not_add_up_to_the_size_raise_before_the_last(last_
     assert [await anext(pieces), await anext(pieces)] == [b"header", b"ab"]
     with pytest.raises(TextUnavailable):
         await anext(pieces)
+
+
+async def test_a_worker_asks_once_for_the_pieces_of_a_list_and_mixes_up_no_texts(tmp_path, monkeypatch):
+    asked, ask = [], OutgoingService._ask_for_piece
+    monkeypatch.setattr(OutgoingService, "_ask_for_piece", lambda *given: (asked.append(given[-1]), ask(*given))[1])
+    rig = DeliveryRig(tmp_path)
+    rig.has_worker = True
+    texts = [HEADER + PART, HEADER + PART.replace(b"x", b"y")]
+    async with Sink() as sink, rig.deliver(("*", sink.url)):
+        for text in texts:
+            await tried(rig, rig.queue.accept([f"u{number}@example.org" for number in range(150)], text))
+    assert [mail.content for mail in sink.received] == [texts[0]] * 3 + [texts[1]] * 3
+    assert asked == [0, PIECE_BYTES] * 2
 
 
 async def test_a_server_that_refuses_in_the_middle_of_the_text_gets_no_more_of_it(rig):

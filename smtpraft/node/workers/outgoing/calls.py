@@ -71,6 +71,8 @@ class Transact(_Frame, frozen=True):
     eight_bit: bool
     utf8_header: bool
     """These four are the `Form`. The worker asks for what follows `blocks`."""
+    rest: int
+    """A number for `Form.rest`, which no other form ever has on this link; 0 if there is none."""
     stage: Stage
     unsent: bytes
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Protocol
+from weakref import WeakKeyDictionary
 
 from smtpraft.delivery.attempt import Abandoned
+from smtpraft.delivery.content.text import ReadPiece
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.workers.frames import NUMBER, FrameKind
 from smtpraft.node.workers.outgoing import calls
@@ -39,6 +41,15 @@ class OutgoingLink(Link):
         self._on_lost = on_lost
         self.sessions: dict[int, Session] = {}
         """The sessions that are open or being opened, by number."""
+        self._rests: WeakKeyDictionary[ReadPiece, int] = WeakKeyDictionary()
+
+    def number_of(self, rest: ReadPiece | None) -> int:
+        """Return `Transact.rest` for a form. All transactions that send the form get the same number."""
+        if rest is None:
+            return 0
+        if rest not in self._rests:
+            self._rests[rest] = self.calls.new_number()
+        return self._rests[rest]
 
     def tell(self, call: calls.ToWorker) -> None:
         """Send a call without waiting for its result."""

@@ -1,7 +1,7 @@
 """A worker's end of the link for delivery: runs the sessions, DNS queries and MTA-STS requests that the node asks for.
 
-It decides nothing, and keeps only its sessions and what `TlsClient` knows about servers. When the link ends, it drops
-all sessions at once. Every final dot needs a permit (`permits`).
+It decides nothing, and keeps only its sessions, some pieces of texts, and what `TlsClient` knows about servers. When
+the link ends, it drops all sessions at once. Every final dot needs a permit (`permits`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from smtpraft.delivery.attempt import MAIL, Abandoned, DestinationFailed, OutgoingMail, gone
 from smtpraft.delivery.content.text import NO_TEXT, Form
@@ -25,6 +25,7 @@ from smtpraft.node.workers.outgoing import calls
 from smtpraft.node.workers.outgoing.fastpath import OfferedJobs, state_of
 from smtpraft.node.workers.outgoing.links import LookupFailed
 from smtpraft.node.workers.outgoing.permits import PermitReader
+from smtpraft.runtime.cache import put_bounded
 from smtpraft.runtime.frames import FrameError
 from smtpraft.runtime.link import Link
 from smtpraft.runtime.tasks import Tasks
@@ -33,6 +34,8 @@ if TYPE_CHECKING:  # loaded only for `mx:` routes
     from smtpraft.delivery.internet.mtasts_fetch import PolicyFetcher
 
 log = logging.getLogger("smtpraft.node.outgoing.service")
+
+CACHED_PIECES_MAX: Final = 128  # 8 MiB
 
 
 class _Session:
@@ -55,6 +58,8 @@ class OutgoingService(Link):
         self._read_permits = read_permits
         self._sessions: dict[int, _Session] = {}
         self._contents: dict[int, list[bytes]] = {}
+        self._pieces: dict[tuple[int, int], bytes] = {}
+        """The pieces that were sent last, by `Transact.rest` and offset. The readers of a newsletter share them."""
         self._tasks = Tasks(log, vital=True, on_failure=lambda *_: self.abort())  # the node replaces the worker
         self._tls_reported: Counter[str] = Counter()
         self._parsing = asyncio.Lock()
@@ -176,8 +181,7 @@ class OutgoingService(Link):
         mail = OutgoingMail(
             call.id, call.sender, call.recipients, NO_TEXT, may_send, self._permits.in_contact, call.dsn
         )
-        is_whole = sum(map(len, call.blocks)) == call.size_bytes
-        rest = None if is_whole else partial(self._ask_for_piece, session, call.number)
+        rest = partial(self._read_piece, session, call) if call.rest else None
         form = Form(call.blocks, call.size_bytes, call.eight_bit, call.utf8_header, rest)
         connection.lost = None
         try:
@@ -185,6 +189,13 @@ class OutgoingService(Link):
         finally:
             self._watch(call.session, connection)
         return calls.Sent(state_of(connection), answers, connection.transmitted)
+
+    async def _read_piece(self, session: _Session, call: calls.Transact, offset: int) -> bytes:
+        piece = self._pieces.get((call.rest, offset))
+        if piece is None:
+            piece = await self._ask_for_piece(session, call.number, offset)
+        put_bounded(self._pieces, (call.rest, offset), piece, CACHED_PIECES_MAX)
+        return piece
 
     async def _ask_for_piece(self, session: _Session, number: int, offset: int) -> bytes:
         session.piece = self._loop.create_future()

@@ -85,6 +85,7 @@ class RemoteConnection(SmtpConnection):
                 form.size_bytes,
                 form.eight_bit,
                 form.utf8_header,
+                self.link.number_of(form.rest),
                 stage,
                 unsent,
             )
