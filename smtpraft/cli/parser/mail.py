@@ -128,8 +128,7 @@ def _add_changes(actions: Commands) -> None:
         (
             "flush",
             "try deferred messages now, like postqueue -f",
-            "Without ID or filter it tries all of them, and ends the warning of `status` about mail that was returned. "
-            "Held messages stay held.",
+            "Without ID or filter it tries all of them, and ends a warning about returned mail. Held mail stays held.",
             ["smtpraft queue flush", "smtpraft queue flush example.com"],
         ),
         (

@@ -26,6 +26,7 @@ from smtpraft.delivery.attempt import (
 )
 from smtpraft.delivery.couriers import INTERNAL_ERROR, KILLED, Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
+from smtpraft.delivery.fairness import NOTIFICATIONS
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
 from smtpraft.delivery.large_mail import LARGE_BYTES
@@ -342,6 +343,8 @@ class SmtpCourier:
         while fallback.pending:
             if fallback.answered:
                 self._source.report_deliveries(job, fallback.answered, self._peer)
+                if self._should_pause(job, fallback):
+                    break
             if begun is not None:
                 assert self._connection is not None
                 connection, is_reused = self._connection, not begun.is_first
@@ -381,6 +384,19 @@ class SmtpCourier:
             if self._has_hung_up:
                 raise Abandoned  # the server is not to blame for the missing replies
         return server
+
+    def _should_pause(self, job: Job, fallback: ServerFallback) -> bool:
+        """True if a list should leave its connection to another stream now. Its other recipients are then due again.
+
+        An attempt that has had a failure goes on, so that its sender gets one notification and not several.
+        """
+        if fallback.answered or fallback.postponed or fallback.asked:
+            return False
+        queue, now = self._queue, self._loop.time()
+        is_paced = queue.pace is not None and queue.pace.next_at > now
+        if is_paced or queue.slots < queue.slots_allowed(now):
+            return False  # no mail waits for a connection
+        return any(stream != job.stream and stream[0] != NOTIFICATIONS for stream in queue.ready.streams())
 
     async def _send(
         self,

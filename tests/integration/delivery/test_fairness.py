@@ -299,6 +299,23 @@ async def test_streams_of_large_mail_take_turns_at_a_destination(site, login, se
     assert set(others) <= site.arrived().keys()
 
 
+@pytest.mark.parametrize("has_typo", [False, True])
+async def test_a_list_pauses_between_transactions_for_a_reset_unless_it_has_a_failure(rig, has_typo):
+    rig.queue = NotifyingQueue()
+    sink = Sink(lambda stage, said: "550 5.1.1 unknown" if said.startswith("typo") else OK, delay_s={"dot": 1.0})
+    readers = [f"{'typo' if has_typo and number % 100 == 0 else 'u'}{number}@example.net" for number in range(500)]
+    async with sink, rig.deliver(("example.net", sink.url), ("*", "discard:"), connections_per_route=1):
+        rig.queue.put("news@example.org", readers, text_of(100), auth="shop")
+        await asyncio.sleep(1.5)
+        rig.queue.put("accounts@example.org", ["reset@example.net"], text_of(100), auth="shop")
+        await rig.queue.wait_empty(60)
+    assert [mail.recipients for mail in sink.received].index(["reset@example.net"]) == (10 if has_typo else 2)
+    assert Counter(to for mail in sink.received for to in mail.recipients) == dict.fromkeys(
+        [*(each for each in readers if not each.startswith("typo")), "reset@example.net"], 1
+    )
+    assert len(rig.queue.bounces) == has_typo
+
+
 async def test_a_courier_that_is_displaced_just_as_its_session_opens_ends_all_the_same(rig, monkeypatch):
     async def open_and_be_displaced(*arguments, **options):
         connection = await open_session(*arguments, **options)
