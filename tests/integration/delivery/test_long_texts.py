@@ -179,8 +179,8 @@ async def test_pieces_that_do_not_add_up_to_the_size_raise_before_the_last(last_
 
 
 async def test_a_worker_asks_once_for_the_pieces_of_a_list_and_mixes_up_no_texts(tmp_path, monkeypatch):
-    asked, ask = [], OutgoingService._ask_for_piece
-    monkeypatch.setattr(OutgoingService, "_ask_for_piece", lambda *given: (asked.append(given[-1]), ask(*given))[1])
+    asked, ask = [], OutgoingService._ask_for_pieces
+    monkeypatch.setattr(OutgoingService, "_ask_for_pieces", lambda *given: (asked.append(given[-1]), ask(*given))[1])
     rig = DeliveryRig(tmp_path)
     rig.has_worker = True
     texts = [HEADER + PART, HEADER + PART.replace(b"x", b"y")]
@@ -188,7 +188,7 @@ async def test_a_worker_asks_once_for_the_pieces_of_a_list_and_mixes_up_no_texts
         for text in texts:
             await tried(rig, rig.queue.accept([f"u{number}@example.org" for number in range(150)], text))
     assert [mail.content for mail in sink.received] == [texts[0]] * 3 + [texts[1]] * 3
-    assert asked == [0, PIECE_BYTES] * 2
+    assert asked == [0, 0]
 
 
 async def test_a_server_that_refuses_in_the_middle_of_the_text_gets_no_more_of_it(rig):

@@ -4,7 +4,7 @@
     `Setup`     the first frame
     `Open`      a session, named by the call's number     `CallResult` with `Opened`
     `Transact`  one transaction, on the slow path         `CallResult` with `Wanted`, as often as needed, or `Sent`
-    `TextPiece` of a long text, for each `Wanted`
+    `TextPieces`  the answer to each `Wanted`
     `Offer`     a message for the fast path               `Delivered`, `Returned`, or `PipelineLeft` for all offered
     `Cut`       a session's connection
     `Close`     a session, also one that is being opened  `Broken`: an idle session has ended
@@ -77,11 +77,11 @@ class Transact(_Frame, frozen=True):
     unsent: bytes
 
 
-class TextPiece(_Frame, frozen=True):
-    """The answer to `Wanted`. If the node cannot read the piece, it cuts and closes the session instead."""
+class TextPieces(_Frame, frozen=True):
+    """The answer to `Wanted`. If the node cannot read a piece, it cuts and closes the session instead."""
 
     session: int
-    data: bytes
+    pieces: list[bytes]
 
 
 class Offer(_Frame, frozen=True):
@@ -146,9 +146,11 @@ class Opened(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Wanted(_Frame, frozen=True):
-    """A call of `Form.rest`. It is an interim result of `Transact`: the next result follows the `TextPiece`."""
+    """Calls of `Form.rest`. It is an interim result of `Transact`: the next result follows the `TextPieces`."""
 
     offset: int
+    count_max: int
+    """How many consecutive pieces the worker has room for."""
 
 
 class Sent(_Frame, frozen=True):
@@ -209,7 +211,7 @@ class Broken(_Frame, frozen=True):
     session: int
 
 
-ToWorker = Setup | Open | Transact | TextPiece | Offer | Cut | Close | Ask | Fetch
+ToWorker = Setup | Open | Transact | TextPieces | Offer | Cut | Close | Ask | Fetch
 ToNode = CallResult | Delivered | Returned | PipelineLeft | Broken
 
 decode_in_worker: Final = msgspec.msgpack.Decoder(ToWorker).decode

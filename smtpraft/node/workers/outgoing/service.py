@@ -36,6 +36,7 @@ if TYPE_CHECKING:  # loaded only for `mx:` routes
 log = logging.getLogger("smtpraft.node.outgoing.service")
 
 CACHED_PIECES_MAX: Final = 128  # 8 MiB
+READ_AHEAD_MAX: Final = 8  # pieces; a round trip to the node costs more than sending one
 
 
 class _Session:
@@ -45,8 +46,8 @@ class _Session:
         self.task: asyncio.Task[None] | None = None
         self.connection: SmtpConnection | None = None
         self.offered: OfferedJobs | None = None
-        self.piece: asyncio.Future[bytes] | None = None
-        """Set while the session waits for a `TextPiece`."""
+        self.pieces: asyncio.Future[list[bytes]] | None = None
+        """Set while the session waits for `TextPieces`."""
 
 
 class OutgoingService(Link):
@@ -59,7 +60,7 @@ class OutgoingService(Link):
         self._sessions: dict[int, _Session] = {}
         self._contents: dict[int, list[bytes]] = {}
         self._pieces: dict[tuple[int, int], bytes] = {}
-        """The pieces that were sent last, by `Transact.rest` and offset. The readers of a newsletter share them."""
+        """The pieces that were used last, by `Transact.rest` and offset. The readers of a newsletter share them."""
         self._tasks = Tasks(log, vital=True, on_failure=lambda *_: self.abort())  # the node replaces the worker
         self._tls_reported: Counter[str] = Counter()
         self._parsing = asyncio.Lock()
@@ -83,10 +84,10 @@ class OutgoingService(Link):
             case calls.Transact():
                 session = self._sessions[call.session]
                 session.task = self._start(self._answer(call.number, partial(self._send, session, call)))
-            case calls.TextPiece():
-                piece = self._sessions[call.session].piece
-                assert piece is not None
-                piece.set_result(call.data)
+            case calls.TextPieces():
+                awaited = self._sessions[call.session].pieces
+                assert awaited is not None
+                awaited.set_result(call.pieces)
             case calls.Open():
                 session = self._sessions[call.number] = _Session()
                 session.task = self._start(self._answer(call.number, partial(self._open, session, call)))
@@ -191,19 +192,24 @@ class OutgoingService(Link):
         return calls.Sent(state_of(connection), answers, connection.transmitted)
 
     async def _read_piece(self, session: _Session, call: calls.Transact, offset: int) -> bytes:
-        piece = self._pieces.get((call.rest, offset))
-        if piece is None:
-            piece = await self._ask_for_piece(session, call.number, offset)
-        put_bounded(self._pieces, (call.rest, offset), piece, CACHED_PIECES_MAX)
-        return piece
+        if (cached := self._pieces.get((call.rest, offset))) is not None:
+            put_bounded(self._pieces, (call.rest, offset), cached, CACHED_PIECES_MAX)
+            return cached
+        pieces = await self._ask_for_pieces(session, call.number, offset)
+        for piece in pieces:
+            put_bounded(self._pieces, (call.rest, offset), piece, CACHED_PIECES_MAX)
+            offset += len(piece)
+        return pieces[0]
 
-    async def _ask_for_piece(self, session: _Session, number: int, offset: int) -> bytes:
-        session.piece = self._loop.create_future()
-        self._tell(calls.CallResult(number, encode(calls.Wanted(offset))))
+    async def _ask_for_pieces(self, session: _Session, number: int, offset: int) -> list[bytes]:
+        """Read ahead only as far as the cache can keep that much for every session."""
+        count_max = max(1, min(READ_AHEAD_MAX, CACHED_PIECES_MAX // (2 * len(self._sessions))))
+        session.pieces = self._loop.create_future()
+        self._tell(calls.CallResult(number, encode(calls.Wanted(offset, count_max))))
         try:
-            return await session.piece
+            return await session.pieces
         finally:
-            session.piece = None
+            session.pieces = None
 
     def _offer(self, call: calls.Offer, content: list[bytes]) -> None:
         session = self._sessions[call.session]

@@ -107,8 +107,7 @@ class RemoteConnection(SmtpConnection):
             progress: calls.Wanted | calls.Sent = _decode_progress(await self.link.wait_result(number))
             if isinstance(progress, calls.Sent):
                 return progress
-            assert form.rest is not None
-            self.link.tell(calls.TextPiece(self.number, await form.rest(progress.offset)))
+            self.link.tell(calls.TextPieces(self.number, await _read_ahead(form, progress)))
 
     def quit(self) -> None:
         self._broken = "closed"
@@ -321,6 +320,18 @@ class RemoteSmtpCourier(SmtpCourier):
             note_lost(job)
             raise
         job.item.workers_lost = 0  # a worker has survived it, so the earlier ones ended for other reasons
+
+
+async def _read_ahead(form: Form, wanted: calls.Wanted) -> list[bytes]:
+    """Return the wanted pieces: at least one, and none beyond the end of the text."""
+    assert form.rest is not None
+    rest_bytes = form.size_bytes - sum(map(len, form.blocks))
+    pieces: list[bytes] = []
+    offset = wanted.offset
+    while offset < rest_bytes and len(pieces) < wanted.count_max:
+        pieces.append(await form.rest(offset))
+        offset += len(pieces[-1])
+    return pieces
 
 
 def note_lost(job: Job) -> None:
