@@ -71,6 +71,7 @@ SERVICE: Final = msgspec.Meta(extra={"service_level": Feature.SERVICE})
 All other settings are the node's own. A setting that a later release adds needs a mark with that release's level."""
 
 SERVICE_WITH_AUTHORS: Final = msgspec.Meta(extra={"service_level": Feature.AUTHORS})
+SERVICE_WITH_COPIES: Final = msgspec.Meta(extra={"service_level": Feature.MAILBOX_COPIES})
 
 
 class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -466,6 +467,9 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     quarantine_expire_s: Annotated[float, between(0, 315_360_000), RELOADABLE, SHARED, SERVICE] = 0.0
     """A message in [quarantine](queue.md#quarantine) is deleted after this time, without a
     notification. 0: never."""
+    mailbox_copies_s: Annotated[float, between(0, 777_600), RELOADABLE, SHARED, SERVICE_WITH_COPIES] = 0.0
+    """For this long, a node keeps a copy of each message that it has delivered to a mail store. 0: no copies. At most
+    nine days, so that delivered mail is still erased within ten."""
     double_bounces: Annotated[str, one_of("drop", "postmaster"), RELOADABLE, SHARED, SERVICE] = "drop"
     """`"postmaster"`: a notification that cannot be delivered is reported to `smtp.postmaster`
     ([Double bounces](queue.md#double-bounces)). The failure is always logged."""

@@ -89,3 +89,10 @@ class Feature:
     """ACCEPT may carry, for the history, the address in `From:`, the key against repeats and the subject."""
     ANY_TEXT: Final = 7
     """A key against repeats may ask for a fingerprint without the text: see `smtp/checks/idempotency.py`."""
+
+    MAILBOX_COPIES: Final = 8
+    """Nodes may keep copies of the mail that a mail store has taken. An older node would never delete them."""
+    HTTP_ROUTES: Final = 8
+    """A route may lead to a program, by `http://` or `https://`."""
+    SIGNED_FEEDBACK: Final = 8
+    """DKIM signatures cover the fields for complaint reports. An older node could not renew such a signature."""

@@ -18,7 +18,7 @@ from smtpraft.runtime.keyfiles.files import UnusableFile, read_file
 _OF_ONE_MACHINE: Final = frozenset(
     ("node.id", "node.data_dir", "cluster.peers", "cluster.join", "cluster.secret_file", "admin.socket")
 )
-LATER_SETTINGS: Final = frozenset({"cluster.erasing", "smtp.record_subjects"})
+LATER_SETTINGS: Final = frozenset({"cluster.erasing", "smtp.record_subjects", "delivery.mailbox_copies_s"})
 """The settings that the previous release does not know. It would refuse a bundle that has one in `settings`."""
 
 

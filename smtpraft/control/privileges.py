@@ -39,6 +39,7 @@ SOCKET_SETTINGS: Final = {
     "smtp.milters": "a milter may be any socket on the nodes",
     "auth.users": "that server gets the users' passwords",
     "dkim.keys": "it names files on the nodes",
+    "delivery.mailbox_copies_s": "it decides whether delivered mail stays on the nodes' disks",
 }
 TOKEN_ROUTE_FIELDS: Final = frozenset({"domain", "sender", "to", "tls", "tls_fingerprints", "send_as", "defer_replies"})
 """A route that sets any other field needs the socket as a whole: its servers, its TLS and its token endpoint decide who
