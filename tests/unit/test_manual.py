@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import json
 import re
 import shlex
 from collections.abc import Iterable
@@ -186,12 +187,15 @@ def test_only_the_table_of_formats_names_commits() -> None:
 
 
 def test_only_the_upgrade_steps_and_the_table_of_formats_name_older_releases() -> None:
+    """The page of figures names the release on which they were measured."""
     exempt = {"reliability.md": "Stored formats"}
+    measured = json.loads((ROOT / "benches/figures.json").read_text())["facts"]["smtpraft"].split()[0]
     for page in set(PAGES) - {"older-releases.md"}:
         text = read(page)
         if page in exempt:
             text = re.sub(rf"(?ms)^## {exempt[page]}\n.*?(?=^## |\Z)", "", text)
-        assert not re.findall("69cfb317|6f1245e8|2ee4c895|730a73f6", text), (
+        assert not re.findall("69cfb317|6f1245e8|2ee4c895|730a73f6|fff210f0", text), (
             page
         )  # these commits have eight digits, like other ids
-        assert set(re.findall(r"(?<![\w.])0\.\d+\.0(?!\.?\d)", text)) <= {__version__}, page
+        named = set(re.findall(r"(?<![\w.])0\.\d+\.0(?!\.?\d)", text))
+        assert named <= {measured if page == "performance.md" else __version__}, page
