@@ -1,0 +1,192 @@
+"""The files of mailbox copies: their names, their format, and a reader. All functions that touch a file block.
+
+A file is named `EXPIRES-FIRST.copies`, with both times in milliseconds of cluster time: when the file is to be deleted,
+and when its first copy was made. No name has a stranger's text. The content is only appended to, and never synced:
+
+    file      "smtpraft copies 1\\n", then records
+    record    kind u8 | message number u64 | payload length u32 | CRC-32 of these u32 | payload | CRC-32 of payload u32
+    kind T    the message's text, as it was in the queue
+    kind D    a `StoreDelivery` as JSON. The message's text comes earlier in the same file, once for all its deliveries
+
+Numbers are big endian.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import struct
+import zlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from smtpraft import versions
+from smtpraft.spool.types import MessageId, number_of
+
+FOLDER: Final = "copies"
+"""In the data directory."""
+BEGINNING: Final = b"smtpraft copies %d\n" % versions.COPIES
+PIECE_BYTES: Final = 256 * 1024
+
+_TEXT: Final = ord("T")
+_DELIVERY: Final = ord("D")
+_FIELDS: Final = struct.Struct(">BQI")
+_CHECKSUM: Final = struct.Struct(">I")
+_HEAD_BYTES: Final = _FIELDS.size + _CHECKSUM.size
+_NAME: Final = re.compile(r"([0-9]{1,19})-([0-9]{1,19})\.copies")
+
+
+class StoreDelivery(msgspec.Struct, frozen=True):
+    """One transaction in which a mail store took a message."""
+
+    id: MessageId
+    """The queue id. Ids recur after a cluster is restored."""
+    sender: str
+    recipients: Sequence[str]
+    """The addresses that the store took, exactly as they were sent."""
+    delivered_ms: int
+    """By the wall clock of the node's machine."""
+
+
+class CopyFileName(NamedTuple):
+    """What a file's name says. Names sort in the order in which the files are deleted."""
+
+    expires_ms: int
+    first_ms: int
+
+    def __str__(self) -> str:
+        return f"{self.expires_ms}-{self.first_ms}.copies"
+
+
+@dataclass(frozen=True, slots=True)
+class MailboxCopy:
+    """A delivery whose text has passed its checksum."""
+
+    delivery: StoreDelivery
+    size_bytes: int
+    _fd: int
+    _offset: int
+
+    def pieces(self) -> Iterator[bytes]:
+        """Yield the text, `size_bytes` in all. Call it before the reader goes on. Raises OSError."""
+        return _pieces(self._fd, self._offset, self.size_bytes)
+
+
+class CopyDamage(NamedTuple):
+    """A part of a file that cannot be read."""
+
+    file: str
+    problem: str
+
+
+def text_head(message: MessageId, size_bytes: int) -> bytes:
+    """Return what precedes a text in its record."""
+    return _head(_TEXT, message, size_bytes)
+
+
+def record_end(checksum: int) -> bytes:
+    """Return what follows a payload whose CRC-32 is `checksum`."""
+    return _CHECKSUM.pack(checksum)
+
+
+def text_record(message: MessageId, blocks: Sequence[bytes | memoryview]) -> bytes:
+    """Return the record of a whole text."""
+    checksum = 0
+    for block in blocks:
+        checksum = zlib.crc32(block, checksum)
+    return b"".join((text_head(message, sum(map(len, blocks))), *blocks, record_end(checksum)))
+
+
+def delivery_record(delivery: StoreDelivery) -> bytes:
+    """Return the record of a delivery."""
+    payload = msgspec.json.encode(delivery)
+    return _head(_DELIVERY, delivery.id, len(payload)) + payload + record_end(zlib.crc32(payload))
+
+
+def file_names(folder: Path) -> list[CopyFileName]:
+    """Return the files of copies in `folder`, the oldest first; none if there is no such folder. Raises OSError."""
+    try:
+        matches = map(_NAME.fullmatch, os.listdir(folder))
+    except FileNotFoundError:
+        return []
+    names = [CopyFileName(int(match[1]), int(match[2])) for match in matches if match]
+    return sorted(names, key=lambda name: name.first_ms)
+
+
+def read_copies(folder: Path) -> Iterator[MailboxCopy | CopyDamage]:
+    """Yield all copies in `folder`, the oldest first. The node may be running: a file that it deletes is left out.
+
+    Raises:
+        OSError: the folder cannot be listed.
+    """
+    for name in file_names(folder):
+        try:
+            with open(folder / str(name), "rb", buffering=0) as file:
+                yield from _read_file(file.fileno(), str(name))
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            yield CopyDamage(str(name), error.strerror or str(error))
+
+
+def _read_file(fd: int, name: str) -> Iterator[MailboxCopy | CopyDamage]:
+    file_bytes = os.fstat(fd).st_size
+    if file_bytes == 0:
+        return  # it has only just been created
+    if os.pread(fd, len(BEGINNING), 0) != BEGINNING:
+        yield CopyDamage(name, "it is damaged, or of a newer release")
+        return
+    texts: dict[int, tuple[int, int]] = {}  # the offset and the size of each sound text, by message number
+    offset = len(BEGINNING)
+    while offset + _HEAD_BYTES <= file_bytes:
+        head = os.pread(fd, _HEAD_BYTES, offset)
+        if head[_FIELDS.size :] != record_end(zlib.crc32(head[: _FIELDS.size])):
+            yield CopyDamage(name, f"it is damaged from byte {offset} on")
+            return
+        kind, number, size_bytes = _FIELDS.unpack_from(head)
+        start = offset + _HEAD_BYTES
+        end = start + size_bytes + _CHECKSUM.size
+        if end > file_bytes:
+            break
+        is_sound = _has_its_checksum(fd, start, size_bytes)
+        if kind == _TEXT:
+            if is_sound:  # otherwise its deliveries are reported
+                texts[number] = (start, size_bytes)
+        elif not is_sound:
+            yield CopyDamage(name, f"the record at byte {offset} is damaged")
+        else:
+            delivery = msgspec.json.decode(os.pread(fd, size_bytes, start), type=StoreDelivery)
+            if number in texts:
+                text_offset, text_bytes = texts[number]
+                yield MailboxCopy(delivery, text_bytes, fd, text_offset)
+            else:
+                yield CopyDamage(name, f"the text of {delivery.id} is damaged")
+        offset = end
+    if offset < file_bytes == os.fstat(fd).st_size:  # a file that grows is in the middle of a write
+        yield CopyDamage(name, f"it ends in the middle of a copy, at byte {file_bytes}")
+
+
+def _head(kind: int, message: MessageId, size_bytes: int) -> bytes:
+    fields = _FIELDS.pack(kind, number_of(message), size_bytes)
+    return fields + record_end(zlib.crc32(fields))
+
+
+def _has_its_checksum(fd: int, offset: int, size_bytes: int) -> bool:
+    checksum = 0
+    for piece in _pieces(fd, offset, size_bytes):
+        checksum = zlib.crc32(piece, checksum)
+    return os.pread(fd, _CHECKSUM.size, offset + size_bytes) == record_end(checksum)
+
+
+def _pieces(fd: int, offset: int, size_bytes: int) -> Iterator[bytes]:
+    end = offset + size_bytes
+    while offset < end:
+        piece = os.pread(fd, min(PIECE_BYTES, end - offset), offset)
+        if not piece:
+            raise OSError("the file has become shorter")
+        offset += len(piece)
+        yield piece
