@@ -22,6 +22,7 @@ from typing import Final
 from smtpraft.delivery.couriers import MAILDIR_THREADS, DiscardCourier, MaildirCourier, UnroutedCourier, WorkSource
 from smtpraft.delivery.destination import AWAITING_TRIAL_MAX, DestinationQueue
 from smtpraft.delivery.fairness import Flow, Turns
+from smtpraft.delivery.http.courier import HttpCourier
 from smtpraft.delivery.interfaces import LeaseHolder
 from smtpraft.delivery.maildir import MaildirWriter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
@@ -307,7 +308,8 @@ class Dispatcher:
             else:
                 settings = self._source.settings
                 timeouts = Timeouts(settings.connect_timeout_s, settings.command_timeout_s)
-                session = self._smtp_courier(self._source, queue, timeouts)
+                make_courier = HttpCourier if transport is RouteKind.HTTP else self._smtp_courier
+                session = make_courier(self._source, queue, timeouts)
                 self._sessions[session] = queue
                 if queue.destination.mx and len(streams := queue.ready.streams()) == 1:
                     task = asyncio.current_task()

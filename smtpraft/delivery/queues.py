@@ -18,6 +18,7 @@ from smtpraft.delivery.couriers import MAILDIR_THREADS
 from smtpraft.delivery.destination import PROBE_S_MIN, DestinationQueue
 from smtpraft.delivery.dispatcher import COURIERS_MAX
 from smtpraft.delivery.fairness import Shares
+from smtpraft.delivery.http.connection import ProgramConnector
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
 from smtpraft.delivery.rate_limits import Limits, Pace
@@ -178,6 +179,8 @@ class DestinationQueues:
         if destination.mx:
             assert self._domains is not None
             return self._domains.servers(destination)
+        if destination.transport is RouteKind.HTTP:
+            return servers_of(destination, open_session=ProgramConnector(destination))
         open_session = marking(self._open_session, self._cluster_id, destination)
         return servers_of(destination, SourceAddresses(self._settings.source_address), open_session=open_session)
 

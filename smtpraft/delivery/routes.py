@@ -5,6 +5,7 @@
     .example.org    its subdomains, not itself   lmtp://host:port   lmtp+unix:///run/dovecot/lmtp
     *               everything else              maildir:///var/mail/{domain}/{local_part}   discard:
                                                  mx:    the mail servers that DNS names for the domain
+                                                 http://host:port/path   https://host/path    a program
 
 Domains are compared as A-labels, ignoring case. A domain that matches no route is our configuration error, so its mail
 is deferred with an error in the log, not bounced. Mail for `bench.invalid` is always discarded.
@@ -16,8 +17,8 @@ If other members of the cluster have a domain or a route that this node lacks, `
 
 Routes by sender:
 
-- In a route with `sender`, `domain = "*"` excludes local domains and domains with their own LMTP or Maildir route.
-  Recipient lookups ignore routes that have `sender`.
+- In a route with `sender`, `domain = "*"` excludes local domains and domains with their own LMTP, Maildir or HTTP
+  route. Recipient lookups ignore routes that have `sender`.
 - Forwarded mail is routed by its rewritten sender, which is in the alias's domain. `send_as` applies after the route is
   chosen.
 """
@@ -25,6 +26,7 @@ Routes by sender:
 from __future__ import annotations
 
 import copy
+import ipaddress
 import os
 import re
 import sys
@@ -33,7 +35,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
 from typing import Final, NamedTuple
-from urllib.parse import quote, urlsplit
+from urllib.parse import SplitResult, quote, urlsplit
 
 from smtpraft.config import ROUTE_SECRETS, ConfigError, DeliverySettings, RouteSettings
 from smtpraft.delivery.addresses import canonical_domain, split
@@ -47,13 +49,16 @@ from smtpraft.runtime.addresses import is_loopback
 SMTP_PORT: Final = 25
 SMTPS_PORT: Final = 465
 LMTP_PORT: Final = 24
+HTTP_PORTS: Final = {"http": 80, "https": 443}
 LOCAL_PART_CHARS_MAX: Final = 64  # RFC 5321 §4.5.3.1.1
 _CACHED_BYTES_MAX: Final = 8 * 1024 * 1024
 _CACHE_ENTRY_BYTES: Final = 400  # overhead per entry: a dictionary slot and, for `mx:`, a destination
-_SCHEMES: Final = "smtp://, smtps://, lmtp://, lmtp+unix:///, maildir:///, mx:, discard:"
+_SCHEMES: Final = "smtp://, smtps://, lmtp://, lmtp+unix:///, http://, https://, maildir:///, mx:, discard:"
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 _PLACEHOLDERS: Final = frozenset({"domain", "local_part"})
 _NEXT_URL: Final = re.compile(r"[,; ](?:smtps?|lmtp|lmtp\+unix)://")
+_HTTP_HOST: Final = re.compile(r"[a-z0-9_.:-]+")
+_NOT_IN_HTTP_PATH: Final = re.compile(r"[\x00-\x20\x7f{}<>\\\ud800-\udfff]|[,;]https?://")
 _NULL_SENDER: Final = "<>"
 _SENDER: Final = re.compile(r"(?:[^\s@*<>,]+@|@)?[^\s@*<>,./{}][^\s@*<>,/{}]*")
 _LOCAL_PART: Final = re.compile(r"[A-Za-z0-9#$&'*+/=^_`{|}~-]+(?:\.[A-Za-z0-9#$&'*+/=^_`{|}~-]+)*")
@@ -66,6 +71,8 @@ class RouteKind(Enum):
 
     SMTP = "smtp"
     LMTP = "lmtp"
+    HTTP = "http"
+    """A program, by `http://` or `https://`."""
     MAILDIR = "maildir"
     DISCARD = "discard"
     NONE = "none"
@@ -96,6 +103,8 @@ class Destination:
     """If set, all mail leaves from this address (`smtp.sendas`)."""
     defer_replies: tuple[str, ...] = ()
     """The permanent replies that count as temporary, in lower case."""
+    url: str = ""
+    """A program's URL, in canonical form."""
     name: str = field(init=False, repr=False, compare=False)
     """The destination as an operator writes it."""
     site: str = field(init=False, repr=False, compare=False)
@@ -120,6 +129,8 @@ class Destination:
                 return "no route"
             case RouteKind.MAILDIR:
                 return f"maildir://{self.path}"
+            case RouteKind.HTTP:
+                return self.url
             case _ if self.mx:
                 return f"mx:{self.host}"
             case _ if self.path:
@@ -139,6 +150,8 @@ class Destination:
     def requirements(self) -> TlsRequirements:
         """The TLS requirements for `host`. `smtps` and a login need a valid certificate, unless `tls_check` is set."""
         names = (self.host.removesuffix("."),)
+        if self.transport is RouteKind.HTTP and not self.smtps:
+            return PLAIN  # a login is then sent only to a private address
         check = self.tls_check or (Check.NAMES if self.smtps or self.login is not None else None)
         if check is not None:
             return TlsRequirements(
@@ -151,7 +164,7 @@ NO_ROUTE: Final = Destination(RouteKind.NONE)
 DISCARD: Final = Destination(RouteKind.DISCARD)
 MX: Final = Destination(RouteKind.SMTP, port=SMTP_PORT, mx=True)
 """The template of an `mx:` route. Each domain that the route matches gets a destination of its own."""
-_STORES: Final = (RouteKind.LMTP, RouteKind.MAILDIR)
+_STORES: Final = (RouteKind.LMTP, RouteKind.MAILDIR, RouteKind.HTTP)
 
 
 def parse_destination(url: str, login: Login | None = None) -> Destination:
@@ -167,9 +180,11 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
         raise ConfigError(f"route to {url!r}: {error}") from None
     if parts.query or parts.fragment or parts.username or parts.password:
         raise ConfigError(f"route to {url!r}: no user, password, query or fragment belongs there")
-    if login is not None and parts.scheme not in ("smtp", "smtps"):
+    if login is not None and parts.scheme not in ("smtp", "smtps", *HTTP_PORTS):
         password = "password_secret" if login.secret else "password_file"
-        raise ConfigError(f"route to {url!r}: user and {password} belong to smtp:// and smtps:// only")
+        raise ConfigError(
+            f"route to {url!r}: user and {password} belong to smtp://, smtps://, http:// and https:// only"
+        )
     match parts.scheme:
         case "smtp" | "smtps" | "lmtp":
             smtps = parts.scheme == "smtps"
@@ -183,6 +198,8 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
             if port == 0:
                 raise ConfigError(f"route to {url!r}: port 0 is not a valid port")
             return Destination(transport, host=_canonical_host(parts.hostname), port=port, smtps=smtps, login=login)
+        case "http" | "https":
+            return _program(url, parts, login)
         case "lmtp+unix" | "maildir":
             if parts.netloc or not parts.path.startswith("/") or len(parts.path) < 2 or "\0" in parts.path:
                 raise ConfigError(f"route to {url!r}: an absolute path is missing, as in {parts.scheme}:///run/mail")
@@ -201,6 +218,40 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
             raise ConfigError(f"route to {url!r}: it begins with none of {_SCHEMES}")
 
 
+def _program(url: str, parts: SplitResult, login: Login | None) -> Destination:
+    """Return the destination of an `http://` or `https://` URL."""
+    host = _canonical_host(parts.hostname or "")
+    if not _HTTP_HOST.fullmatch(host):
+        raise ConfigError(f"route to {url!r}: a valid host is missing, as in {parts.scheme}://app.example.org/mail")
+    if parts.port == 0:
+        raise ConfigError(f"route to {url!r}: port 0 is not a valid port")
+    if _NOT_IN_HTTP_PATH.search(parts.path):
+        raise ConfigError(f"route to {url!r}: write one URL, without spaces or placeholders")
+    if login is not None:
+        if login.oauth is not None:
+            raise ConfigError(f"route to {url!r}: a program gets user and password only; remove the settings of OAuth")
+        if ":" in login.user:  # RFC 7617 §2
+            raise ConfigError(f"route to {url!r}: user {login.user!r} holds a colon, which HTTP does not allow")
+        if parts.scheme == "http" and is_public_address(host):
+            raise ConfigError(f"route to {url!r}: the password would cross the internet in clear text; use https://")
+    port = parts.port or HTTP_PORTS[parts.scheme]
+    authority = f"[{host}]" if ":" in host else host
+    if port != HTTP_PORTS[parts.scheme]:
+        authority += f":{port}"
+    path = quote(parts.path or "/", safe="/%:@!$&'()*+,;=")
+    canonical = f"{parts.scheme}://{authority}{path}"
+    return Destination(RouteKind.HTTP, host=host, port=port, smtps=parts.scheme == "https", login=login, url=canonical)
+
+
+def is_public_address(host: str) -> bool:
+    """True if `host` is an IP address outside loopback and the private networks. False for a name."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return (getattr(address, "ipv4_mapped", None) or address).is_global
+
+
 def _destination(route: RouteSettings, secrets: Mapping[str, bytes] | None = None) -> Destination:
     """Parse a route's servers and options."""
     destination = _servers(route, secrets)
@@ -208,6 +259,8 @@ def _destination(route: RouteSettings, secrets: Mapping[str, bytes] | None = Non
         return destination
     if route.send_as and destination.transport is not RouteKind.SMTP:
         raise ConfigError(f"route to {route.to!r}: send_as belongs to smtp://, smtps:// and mx: only; remove it")
+    if destination.transport is RouteKind.HTTP:
+        raise ConfigError(f"route to {route.to!r}: a program returns mail only by HTTP 406; remove defer_replies")
     if destination.transport not in (RouteKind.SMTP, RouteKind.LMTP):
         raise ConfigError(f"route to {route.to!r}: no server replies there; remove defer_replies")
     return replace(destination, send_as=_send_as(route), defer_replies=_defer_replies(route))
@@ -251,10 +304,12 @@ def _servers(route: RouteSettings, secrets: Mapping[str, bytes] | None) -> Desti
     if check is not None and not pinned and servers == [MX]:
         return replace(MX, tls_check=check)
     if check is not None:
+        if servers[0].transport is RouteKind.HTTP and not servers[0].smtps:
+            raise ConfigError(f"route to {route.to!r}: http:// has no TLS; use https://, or remove the settings of TLS")
         if not any(server.host for server in servers):
             fields = "tls_fingerprints" if servers == [MX] else "tls and tls_fingerprints"
             raise ConfigError(
-                f"route to {route.to!r}: {fields} belong to smtp://, smtps:// and lmtp:// only; "
+                f"route to {route.to!r}: {fields} belong to smtp://, smtps://, lmtp:// and https:// only; "
                 "name the server in such a URL, or remove them"
             )
         # A Unix socket in a list needs no TLS.
@@ -263,6 +318,10 @@ def _servers(route: RouteSettings, secrets: Mapping[str, bytes] | None) -> Desti
 
 
 def _check_list(route: RouteSettings, servers: Sequence[Destination]) -> None:
+    if any(server.transport is RouteKind.HTTP for server in servers):
+        raise ConfigError(
+            f"route to {route.to!r}: a program has one URL; for several servers, name their load balancer"
+        )
     if MX in servers or {server.transport for server in servers} not in ({RouteKind.SMTP}, {RouteKind.LMTP}):
         raise ConfigError(
             f"route to {route.to!r}: a list holds either smtp:// and smtps:// URLs, or lmtp:// and lmtp+unix:// URLs"

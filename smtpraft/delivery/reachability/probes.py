@@ -80,10 +80,10 @@ class SessionProber:
         self._asked: dict[Destination, asyncio.Task[ProbeResult]] = {}
 
     def destination_of(self, request: ProbeRequest) -> Destination | None:
-        """Return the SMTP or LMTP destination to which this node would send such mail now, if there is one."""
+        """Return the SMTP, LMTP or HTTP destination to which this node would send such mail now, if there is one."""
         routes = self._queues.routes
         found = routes.find(request.recipient, request.sender)
-        if found is None or found.transport not in (RouteKind.SMTP, RouteKind.LMTP):
+        if found is None or found.transport not in (RouteKind.SMTP, RouteKind.LMTP, RouteKind.HTTP):
             return None
         must_wait = routes.has_gaps and routes.must_wait(request.recipient, is_taken_over=True)
         return None if must_wait or found.name in self._queues.suspended else found

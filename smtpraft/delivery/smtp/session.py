@@ -103,7 +103,7 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
             DestinationFailed: the connection, the greeting, EHLO, required TLS or the login failed.
         """
         assert login is None or requirements.use is Use.REQUIRED
-        password = await _password(login)
+        password = await password_of(login)
         if tls.failed_at or not tls.offered:
             requirements = tls.requirements(str(server), requirements)
         session = await cls._connected(server, lmtp=lmtp, timeouts=timeouts, source=source)
@@ -314,9 +314,12 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
             self._waiter = None
 
 
-async def _password(login: Login | None) -> bytes:
+async def password_of(login: Login | None) -> bytes:
+    """Return the password of `login`, if there is a login. Raises DestinationFailed."""
     if login is None:
         return b""
+    if login.password:
+        return login.password
     try:
         return await asyncio.get_running_loop().run_in_executor(None, login.read)
     except ConfigError as error:

@@ -72,7 +72,7 @@ def test_a_route_sets_its_tls_requirements() -> None:
     [
         ("smtps://mx.example.org", "me", "", "password_file is missing"),
         ("smtps://mx.example.org", "", "/relay.pass", "user is missing"),
-        ("lmtp://mx.example.org", "me", "/relay.pass", "belong to smtp:// and smtps:// only"),
+        ("lmtp://mx.example.org", "me", "/relay.pass", "belong to smtp://, smtps://, http:// and https:// only"),
         ("smtp://mx.example.org", "me\r\nQUIT", "/relay.pass", "control character"),
     ],
 )
@@ -104,7 +104,17 @@ def test_a_file_that_holds_no_password_is_refused_without_showing_it(data: bytes
     [
         "",
         "mx.example.org",
-        "http://mx.example.org",
+        "ftp://mx.example.org",
+        "http://",
+        "https:///mail",
+        "http://host:0/",
+        "http://ho st/",
+        "https://user:secret@host/",
+        "https://host/mail?token=1",
+        "https://host/mail#part",
+        "https://host/{domain}",
+        "https://host/two words",
+        "https://host/a,https://other/a",
         "smtp://",
         "smtp://:25",
         "smtp://host:0",

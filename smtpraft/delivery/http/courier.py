@@ -1,0 +1,78 @@
+"""The courier for `http://` and `https://` destinations, which posts messages over one connection at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from smtpraft.delivery import addresses
+from smtpraft.delivery.attempt import MAIL, RCPT, Abandoned, FailureScope, OutgoingMail, RecipientResult, failed
+from smtpraft.delivery.couriers import Answered
+from smtpraft.delivery.destination import Job
+from smtpraft.delivery.http.connection import HttpConnection
+from smtpraft.delivery.http.request import next_group
+from smtpraft.delivery.smtp.attempt_text import AttemptText
+from smtpraft.delivery.smtp.courier import SmtpCourier
+from smtpraft.delivery.smtp.pipeline import Attempt
+from smtpraft.spool.types import Recipient
+
+
+class HttpCourier(SmtpCourier):
+    """Sends requests where `SmtpCourier` runs transactions. It takes jobs, connects, idles and stops alike."""
+
+    async def _transactions(
+        self, job: Job, text: AttemptText, pending: list[Recipient], answered: Answered, begun: Attempt | None
+    ) -> None:
+        """Move recipients from `pending` to `answered`, a group at a time. A broken request ends the attempt."""
+        info = job.item.info
+        refusals = [(each, _refusal(info.sender_for(each), each.address)) for each in pending]
+        answered += [(recipient, refusal) for recipient, refusal in refusals if refusal is not None]
+        pending[:] = [recipient for recipient, refusal in refusals if refusal is None]
+        while pending:
+            if answered:
+                self._source.report_deliveries(job, answered, self._peer)
+            group = next_group(info, pending)
+            result = await self._post(job, text, group)
+            if result.scope in (FailureScope.SESSION, FailureScope.SITE):
+                group = pending[:]  # the others would fare no better
+                self._note_breakdown(result)
+            else:
+                self._source.session_worked(self._queue)
+            answered += [(recipient, result) for recipient in group]
+            del pending[: len(group)]
+
+    async def _post(self, job: Job, text: AttemptText, group: Sequence[Recipient]) -> RecipientResult:
+        """Post the message for `group`. If a kept connection turns out to be closed, post it again on a new one.
+
+        The program may have got the first request too. It would get the same repeat at the next attempt.
+        """
+        source, info = self._source, job.item.info
+        sender, recipients = info.sender_for(group[0]), [recipient.address for recipient in group]
+        while not self._has_hung_up:
+            connection = await self._ready_connection(())
+            was_usable = connection.usable
+            prepared = await text.prepared()
+            if was_usable and not connection.usable:  # the program has not waited for that
+                connection = await self._ready_connection(())
+            assert isinstance(connection, HttpConnection)
+            mail = OutgoingMail(info.id, sender, recipients, prepared, source.may_send(job), source.in_contact)
+            result = await connection.post(mail, text.content)
+            if not connection.was_stale and (result.code or not self._has_hung_up):
+                return result
+        raise Abandoned  # the program is not to blame for the missing answer
+
+    def _note_breakdown(self, result: RecipientResult) -> None:
+        self._leave()  # a new connection reads the password again, and may reach another server
+        # Requests that run side by side fail together. Each of them would double the time until the next probe.
+        if not self._queue.is_down(self._loop.time()):
+            self._source.session_broke(self._queue, result)
+
+
+def _refusal(sender: str, recipient: str) -> RecipientResult | None:
+    """Return the failure if an address is not safe in a header line."""
+    for address, status, command in ((sender, "5.1.7", MAIL), (recipient, "5.1.3", RCPT)):
+        try:
+            if address:
+                addresses.check(address)
+        except addresses.BadAddress as error:
+            return failed(status, str(error), command)
+    return None
