@@ -40,6 +40,7 @@ WRITERS = {
     "6f1245e8": "level 4, commands 5; the first backup file",
     "2ee4c895": "level 5, commands 6, queue 4",
     "730a73f6": "level 6, commands 7, queue 5",
+    "fff210f0": "level 7, commands 9; the first last-deliveries.json and erasure.json",
 }
 """Among them are all that the table in docs/reliability.md names."""
 ALIAS = {"name": "sales@example.org", "targets": ["ann@y.example"]}

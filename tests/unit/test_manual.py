@@ -176,7 +176,7 @@ def test_the_source_files_that_the_design_and_the_list_of_tests_name_exist() -> 
         for path in re.findall(r"`(?!build/|dist/|site/)(\w+/[\w/.]*)`", prose(page))
         if not any((ROOT / folder / path).exists() for folder in folders)
     }
-    missing -= {"acme/", "history/"}  # folders of the data directory
+    missing -= {"acme/", "copies/", "history/"}  # folders of the data directory
     assert missing <= {"interaction/", "quorum/", "confchange/"}
 
 

@@ -19,10 +19,18 @@ from tests.rig.waiting import until
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 
-RELEASES: Final = {"4d336be": 1, "d13857e": 2, "69cfb317": 3, "6f1245e8": 4, "2ee4c895": 5, "730a73f6": 6}
+RELEASES: Final = {
+    "4d336be": 1,
+    "d13857e": 2,
+    "69cfb317": 3,
+    "6f1245e8": 4,
+    "2ee4c895": 5,
+    "730a73f6": 6,
+    "fff210f0": 7,
+}
 """Their commits, oldest first, each with the level that it supports."""
 FIRST: Final = "4d336be"
-IN_EVERY_RUN: Final = tuple(release for release in RELEASES if release not in ("d13857e", "6f1245e8"))
+IN_EVERY_RUN: Final = tuple(release for release in RELEASES if release not in ("d13857e", "6f1245e8", "2ee4c895"))
 """The short forms of these are in `make test-nodes`. Those of the others are in `make test-ops`."""
 
 

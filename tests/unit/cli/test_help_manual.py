@@ -18,6 +18,7 @@ POINTED_TO: Final = {
     "6f1245e8": "commands design index operations relay reliability rules troubleshooting",
     "2ee4c895": "files settings",
     "730a73f6": "scaling",
+    "fff210f0": "failures page queue",
 }
 """The pages that each release names in its messages, its help, its API description and its files in deploy/."""
 
