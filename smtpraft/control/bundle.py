@@ -18,8 +18,8 @@ from smtpraft.runtime.keyfiles.files import UnusableFile, read_file
 _OF_ONE_MACHINE: Final = frozenset(
     ("node.id", "node.data_dir", "cluster.peers", "cluster.join", "cluster.secret_file", "admin.socket")
 )
-LATER_SETTINGS: Final = frozenset({"cluster.erasing", "smtp.record_subjects", "delivery.mailbox_copies_s"})
-"""The settings that the previous release does not know. It would refuse a bundle that has one in `settings`."""
+LATER_SETTINGS: Final = frozenset({"delivery.mailbox_copies_s"})
+"""The settings that the previous release does not know. A bundle has them in `optional_settings`."""
 
 
 class Bundle(msgspec.Struct, frozen=True):
@@ -34,16 +34,24 @@ class Bundle(msgspec.Struct, frozen=True):
     postmaster: str = ""
     """Gets the mail for root on a new machine."""
     later_settings: dict[str, object] = {}
-    """Like `settings`, for `LATER_SETTINGS`. The previous release ignores this field, and so can restore the backup."""
+    """Like `settings`. Only release 0.6.0 fills this field, and it refuses a name here that it does not know."""
+    optional_settings: dict[str, object] = {}
+    """Like `settings`, but a release skips the names that it does not know. So the previous release can restore a
+    backup that was made while the level was held."""
 
     def __repr__(self) -> str:
         return "Bundle(…)"
 
     @property
+    def all_settings(self) -> dict[str, object]:
+        """The settings of all three fields, without the optional ones that this release does not know."""
+        optional = {name: value for name, value in self.optional_settings.items() if name in SETTINGS}
+        return self.settings | self.later_settings | optional
+
+    @property
     def portable_settings(self) -> dict[str, object]:
         """All settings but those that cannot apply to another node."""
-        settings = self.settings | self.later_settings
-        return {name: value for name, value in settings.items() if name not in _OF_ONE_MACHINE}
+        return {name: value for name, value in self.all_settings.items() if name not in _OF_ONE_MACHINE}
 
 
 def read_bundle(config: Config, secret: bytes | None, *, with_service: bool = False) -> Bundle:
@@ -71,8 +79,8 @@ def read_bundle(config: Config, secret: bytes | None, *, with_service: bool = Fa
         return path
 
     settings = map_files(settings, read)
-    later = {name: settings.pop(name) for name in sorted(LATER_SETTINGS & settings.keys())}
-    return Bundle(settings, files, secret or b"", config.smtp.postmaster, later)
+    optional = {name: settings.pop(name) for name in sorted(LATER_SETTINGS & settings.keys())}
+    return Bundle(settings, files, secret or b"", config.smtp.postmaster, optional_settings=optional)
 
 
 def map_files(settings: Mapping[str, object], change: Callable[[str, str], str]) -> dict[str, object]:

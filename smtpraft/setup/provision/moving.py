@@ -36,7 +36,7 @@ def unpacked(bundle: Bundle, folder: Path) -> tuple[dict[str, object], dict[Path
             path = path.with_name(f"{len(files)}-{path.name}")
         return str(path)
 
-    as_config(bundle.settings | bundle.later_settings)
+    as_config(bundle.all_settings)
     return map_files(bundle.portable_settings, place), files
 
 

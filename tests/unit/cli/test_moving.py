@@ -95,3 +95,10 @@ def test_a_secret_keeps_its_last_bytes(tmp_path: Path, end: bytes) -> None:
 def test_a_bundle_that_cannot_be_used_is_refused(tmp_path: Path, settings: dict[str, object], words: str) -> None:
     with pytest.raises(CommandError, match=words):
         unpacked(Bundle(settings, {}, b""), tmp_path)
+
+
+def test_only_unknown_optional_settings_are_skipped(tmp_path: Path) -> None:
+    optional: dict[str, object] = {"delivery.mailbox_copies_s": 60, "smtp.new": 1}
+    bundle = Bundle({"smtp.greylist_s": 1}, {}, b"", "", {"smtp.record_subjects": True}, optional)
+    expected = {"smtp.greylist_s": 1, "smtp.record_subjects": True, "delivery.mailbox_copies_s": 60}
+    assert unpacked(bundle, tmp_path)[0] == expected
