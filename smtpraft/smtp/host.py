@@ -81,7 +81,8 @@ class SessionHost:
         self._roles = {name: _role(name, certificates is not None) for name in self._listeners}
         if list(keys) != self._keys:
             self._keys = list(keys)
-            self._signing = Signing(self.services.signer_of(keys), self.statistics) if keys else None
+            signer = self.services.signer_of(keys, self.services.level) if keys else None
+            self._signing = None if signer is None else Signing(signer, self.statistics)
         if not keeps_filters:
             self._renew_filter_process()
         elif self._filter_process is not None:

@@ -8,6 +8,7 @@ import random
 import subprocess
 import sys
 import tempfile
+import tomllib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from smtpraft._version import __version__
 from smtpraft.admin.client.api import ApiClient, EndpointError
 from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.backups.format import read_head
@@ -29,6 +31,7 @@ from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
 from tests.rig.cluster.previous import RELEASES, Environment, launch_previous, levels, unbuilt, wait_level
 from tests.rig.cluster.search import search
 from tests.rig.cluster.settings import config_of, route_table
+from tests.rig.dkim import made, verdicts
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import LIMIT_S, until
@@ -40,6 +43,8 @@ PROGRAM = (sys.executable, "-m", "smtpraft")
 FATES = {"fine": "delivered", "busy": "deferred", "gone": "kept"}
 """By the local part of the recipient. The notification of a failure is refused too."""
 SEARCH_STATES = {"fine": "delivered", "busy": "waiting", "gone": "held"}
+LATER_COMMANDS = ("config set delivery.mailbox_copies_s 3600",)
+"""These need the new level."""
 
 
 @pytest.fixture
@@ -82,10 +87,10 @@ class Site:
             await self.stage.cluster.wait_ready(node)
         else:
             await self.stage.restart(outage)
-        assert ("level_hold" in await node.api("/v1/status")) != goes_back
+        assert ((await node.api("/v1/status"))["version"] == __version__) != goes_back
 
     async def submit(self, node: RigNode, step: str, kind: str) -> str:
-        """Send with all that the new level would record: an alias, DSN parameters, a key and another `From:`."""
+        """Send with all that the queue can record: an alias, DSN parameters, a key and another `From:`."""
         user = f"user-{step}@{HOME}"
         recipient = f"alias-{step}@{HOME}" if kind == "fine" else f"{kind}@far.example"
         async with SmtpClient("127.0.1.1", self.accounts.submissions_port(node), self.accounts.tls) as line:
@@ -146,8 +151,11 @@ class Site:
         assert {each[:2] for each in events} >= {(name, FATES[kind]) for (_, kind), name in self.ids.items()}
         self.events = events
 
-    async def check_restore(self, backup: Path) -> None:
-        """The previous release makes a new cluster of `backup`, with the queue and the accounts."""
+    async def check_restore(self, backup: Path) -> dict[str, Any]:
+        """The previous release makes a new cluster of `backup`, with the queue and the accounts.
+
+        Returns the settings in the new node's file.
+        """
         host = "127.{}.{}.1".format(*random.SystemRandom().sample(range(10, 255), 2))  # apart from other runs
         with tempfile.TemporaryDirectory() as folder:  # a socket's path must be short
             place = f"--node new={host} --no-install --folder {folder}"
@@ -171,6 +179,7 @@ class Site:
             finally:
                 process.terminate()
                 await process.wait()
+            return tomllib.loads(await asyncio.to_thread(Path(folder, "new.toml").read_text))
 
 
 def waiting_in(queue: dict[str, Any]) -> dict[str, str]:
@@ -219,7 +228,7 @@ async def test_an_upgrade_is_tried_undone_repeated_and_finished(
             await roll("try")
             await typed(first, "config adopt")
             await typed(first, "config set smtp.max_message_bytes 7000000")
-            for later in ("block --from eve@example.net", "config set smtp.record_subjects true"):
+            for later in LATER_COMMANDS:
                 assert "hold-level" in await typed(first, later, works=False)
             assert f"level {HELD} is held by {', '.join(node.id for node in site.nodes)};" in await typed(
                 first, "status"
@@ -231,7 +240,8 @@ async def test_an_upgrade_is_tried_undone_repeated_and_finished(
             await roll("again")
             await roll("finish")
             await wait_level(cluster)
-            await typed(first, "block --from mallory@example.net")
+            for later in LATER_COMMANDS:
+                await typed(first, later)
             await site.use(first, "after")
             await load.finish()
         site.refusals.clear()
@@ -245,14 +255,48 @@ async def test_an_upgrade_is_tried_undone_repeated_and_finished(
 async def test_the_previous_release_restores_a_backup_with_a_new_setting(tmp_path: Path, previous: Environment) -> None:
     async with previous_site(tmp_path, 1, previous) as site:
         (node,) = site.nodes
-        node.configure(smtp={"record_subjects": True})
+        node.configure(cluster={"erasing": "off"}, smtp={"record_subjects": True}, delivery={"mailbox_copies_s": 3600})
         await site.restart(node)
         await site.use(node, "try")
         assert "hold-level" in await typed(node, "config adopt", works=False)
         await typed(node, f"backup {tmp_path}/backup")
-        await site.check_restore(tmp_path / "backup")
+        restored = await site.check_restore(tmp_path / "backup")
+    assert (restored["cluster"]["erasing"], restored["smtp"]["record_subjects"]) == ("off", True)
     with (tmp_path / "backup").open("rb") as file:
-        assert read_head(file, "backup")[0].portable_settings["smtp.record_subjects"] is True
+        assert read_head(file, "backup")[0].portable_settings["delivery.mailbox_copies_s"] == 3600
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+async def test_the_previous_release_renews_a_signature_that_was_made_during_the_hold(
+    tmp_path: Path, previous: Environment, workers: int
+) -> None:
+    """The message waits in the queue, and must then be converted for a server without 8BITMIME."""
+    key, zone = made(HOME, "s1")
+    (key_file := tmp_path / "key").write_bytes(key.pem)
+    key_file.chmod(0o600)
+    header = f"From: shop@{HOME}\r\nFeedback-ID: spring\r\nContent-Type: text/plain; charset=utf-8\r\n"
+    mail = f"{header}MIME-Version: 1.0\r\nContent-Transfer-Encoding: 8bit\r\n\r\nCrème brûlée\r\n".encode()
+    async with previous_site(tmp_path, 1, previous) as site:
+        (node,), far = site.nodes, site.far
+        far.extensions = ()
+        node.configure(
+            smtp={"workers": workers}, dkim={"keys": [{"domain": HOME, "selector": "s1", "key_file": str(key_file)}]}
+        )
+        await site.restart(node)
+        await node.send(f"shop@{HOME}", "busy@far.example", mail)
+        await site.restart(node, goes_back=True)
+        site.refusals.clear()
+        await until(lambda: far.received, "the previous release has delivered the message")
+
+        hold_file(node).unlink()
+        await site.restart(node)
+        await wait_level(site.stage.cluster)
+        await node.send(f"shop@{HOME}", "fine@far.example", mail)
+        await until(lambda: len(far.received) == 2, "this release has delivered a message at its own level")
+    for received, is_covered in zip(far.received, (False, True), strict=True):
+        assert received.content.isascii()
+        assert verdicts(received.content, zone) == [True]
+        assert verdicts(received.content.replace(b"ID: spring", b"ID: autumn"), zone) == [not is_covered]
 
 
 @pytest.mark.nodes

@@ -37,7 +37,6 @@ SIGNED_IF_PRESENT: Final = (
     *(b"reply-to", b"message-id", b"in-reply-to", b"references"),
     *(b"mime-version", b"content-type", b"content-transfer-encoding"),
     *(b"list-unsubscribe", b"list-unsubscribe-post"),  # RFC 8058 §4: one-click needs both to be signed
-    *FEEDBACK,
 )
 """Fields that are signed if present. Those that mailing lists or relays usually add are in neither list."""
 _LINE_CHARS: Final = 72
@@ -70,13 +69,15 @@ class Signer:
         self,
         keys: Sequence[DkimKey],
         delivered_form: Callable[[Sequence[bytes]], Sequence[bytes]],
+        covers_feedback: Callable[[], bool] = lambda: True,
     ) -> None:
         """`delivered_form` converts a message to the form in which it is delivered; a later change would break
-        signatures.
+        signatures. `signed` asks `covers_feedback` for each message whether to sign the fields of `FEEDBACK`.
 
         The keys must have passed `check_key`. Each is parsed at its first use: thousands would hold up the loop.
         """
         self._delivered_form = delivered_form
+        self._covers_feedback = covers_feedback
         self._keys: dict[str, list[DkimKey]] = {}
         self._parsed: dict[str, dict[KeyName, PrivateKey]] = {}
         for key in keys:
@@ -121,7 +122,7 @@ class Signer:
         keys = self.keys_for(_checked_domain(header, authors) if authors else author_domain(header))
         if not keys:
             return [trace, *blocks]
-        signatures = map(self.completed, drafts(keys, leaving, int(time_s)))
+        signatures = map(self.completed, drafts(keys, leaving, int(time_s), self._covers_feedback()))
         # A conversion may have changed `trace`, or put a field between its fields.
         top = trace if leaving[0].startswith(trace) else next(leading_fields(leaving[0]), b"")
         return [top, *signatures, leaving[0][len(top) :], *leaving[1:]]
@@ -143,10 +144,10 @@ class Signer:
         return []
 
 
-def drafts(keys: Sequence[KeyName], blocks: Sequence[bytes], time_s: int) -> list[Draft]:
+def drafts(keys: Sequence[KeyName], blocks: Sequence[bytes], time_s: int, covers_feedback: bool = True) -> list[Draft]:
     """Return the draft of each key's signature of a message, which must be in the form in which it is sent."""
     fields, text_digest = _fields_and_digest(blocks)
-    names = _names(fields)
+    names = _names(fields, covers_feedback)
     return [_draft(key, fields, names, text_digest, time_s) for key in keys]
 
 
@@ -156,7 +157,7 @@ def claimed(keys: Sequence[KeyName], blocks: Sequence[bytes]) -> list[tuple[byte
     A field is genuine, and the message unchanged, if `Signer.completed` makes exactly that field from its draft. Only
     the topmost field of each key counts, and only if it has the same time as the first: the work is one pass.
 
-    Releases up to 0.6.0 leave out `FEEDBACK`, and their mail may still be queued, so both forms count.
+    Queued mail may have been signed with the fields of `FEEDBACK` or without them, so both forms count.
     """
     known = set(keys)
     found: dict[KeyName, bytes] = {}
@@ -170,8 +171,7 @@ def claimed(keys: Sequence[KeyName], blocks: Sequence[bytes]) -> list[tuple[byte
     if not found:
         return []
     fields, text_digest = _fields_and_digest(blocks)
-    names = _names(fields)
-    forms = dict.fromkeys([tuple(names), tuple(name for name in names if name not in FEEDBACK)])
+    forms = dict.fromkeys(tuple(_names(fields, covers_feedback)) for covers_feedback in (True, False))
     pairs = ((field, _draft(key, fields, form, text_digest, time_s)) for key, field in found.items() for form in forms)
     return [(field, draft) for field, draft in pairs if field.startswith(draft.field)]
 
@@ -197,10 +197,11 @@ def _checked_domain(header: bytes, authors: tuple[str, ...]) -> str:
         return ""
 
 
-def _names(fields: Sequence[bytes]) -> list[bytes]:
+def _names(fields: Sequence[bytes], covers_feedback: bool) -> list[bytes]:
     counts = Counter(map(relaxed_name, fields))
     alone = [name for name in OVERSIGNED for _ in range(counts[name] + 1)]
-    return alone + [name for name in SIGNED_IF_PRESENT for _ in range(counts[name])]
+    if_present = SIGNED_IF_PRESENT + FEEDBACK if covers_feedback else SIGNED_IF_PRESENT
+    return alone + [name for name in if_present for _ in range(counts[name])]
 
 
 def _draft(key: KeyName, fields: Sequence[bytes], names: Sequence[bytes], text_digest: bytes, time_s: int) -> Draft:

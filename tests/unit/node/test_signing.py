@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from smtpraft.delivery.content.text import MailText
+from smtpraft.features import Feature
 from smtpraft.node import signing
 from smtpraft.node.signing import DeliverySigner, delivered_form, signer_of
 from smtpraft.protocols.dkim.keys import DkimKey
@@ -57,10 +58,9 @@ async def test_our_signatures_are_valid_after_a_conversion(eight_bit: bool) -> N
     assert verdicts(await converted(signed_mail(), eight_bit=eight_bit), ZONE) == [True, True]
 
 
-@pytest.mark.parametrize("is_covered", [True, False], ids=["by this release", "by 0.6.0"])
-async def test_mail_with_a_feedback_field_is_signed_again_whichever_release_signed_it(is_covered: bool) -> None:
-    field = b"Feedback-ID: spring:shop\r\n"
-    mail = b"".join(signer_of(KEYS).signed(TRACE, [field + MAIL], 1_000_000)) if is_covered else field + signed_mail()
+@pytest.mark.parametrize("level", [Feature.SIGNED_FEEDBACK - 1, Feature.SIGNED_FEEDBACK])
+async def test_mail_with_a_feedback_field_is_signed_again_at_whichever_level_it_was_signed(level: int) -> None:
+    mail = b"".join(signer_of(KEYS, lambda: level).signed(TRACE, [b"Feedback-ID: spring:shop\r\n" + MAIL], 1_000_000))
     assert verdicts(mail, ZONE) == [True, True]
     assert verdicts(await converted(mail), ZONE) == [True, True]
 
