@@ -48,6 +48,8 @@ def status(client: ApiClient, arguments: Namespace) -> int:
             print(f"smtpraft: {printable(notice)}", file=sys.stderr)
         for line in _trouble_lines(found, judged):
             print(printable(line), file=sys.stderr)
+        if copies := judged[0][1].get("health", {}).get("mailbox_copies_summary"):
+            print(f"Mailbox copies reach back: {printable(copies)}", file=sys.stderr)
         for line in _destination_lines(judged[0][1]):
             print(line, file=sys.stderr)
         if page := page_beside(found[0][0], arguments.config, os.environ):

@@ -28,6 +28,7 @@ from smtpraft.delivery.attempt import (
     failed,
 )
 from smtpraft.delivery.content.text import SignAgain, examined
+from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.judge.deferrals import Deferrals
@@ -69,6 +70,7 @@ class WorkSource(Protocol):
     rewriter: SenderRewriter
     looping_routes: LoopingRoutes
     texts: StoredTexts
+    copies: MailboxCopies | None
     draining: bool
     """True once no new attempt may begin."""
     taken_ahead: int

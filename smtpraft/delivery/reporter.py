@@ -105,6 +105,7 @@ class Reporter:
         self._addressing = addressing
         self._signer = signer
         self._records = source.route_records
+        self._copies = source.copies
         self.maildir_domains: dict[str, None] = {}
         """Without routes: the last `DOMAINS_MAX` domains whose mail has gone into the default Maildirs."""
         self._slow_weight = 0
@@ -133,7 +134,7 @@ class Reporter:
         info = job.item.info
         done = [x for x in answered if x[1].verdict is DeliveryStatus.DELIVERED and not asks_for_notice(info, *x)]
         if done:
-            self._note_deliveries(job, done, 0.0)
+            self._note_deliveries(job, done, (), 0.0)
             destination, now_ms = job.queue.destination, self._client.now_ms()
             outcome, _ = self._outcome_builder.outcome(
                 info, job.epoch, done, destination=destination, peer=peer, content=(), now_ms=now_ms
@@ -150,7 +151,7 @@ class Reporter:
         self._metrics.observe(job.queue.transport_name, seconds)
         try:
             delivered = self._outcome_builder.all_delivered(job, answered, peer)
-            self._note_deliveries(job, answered, seconds)
+            self._note_deliveries(job, answered, content, seconds)
             if delivered is None:
                 answered = self._judged(job, answered, seconds)
                 unreached = [recipient for recipient, answer in answered if answer.no_way_out]
@@ -187,17 +188,21 @@ class Reporter:
         self._metrics.observe(job.queue.transport_name, seconds)
         self._records.delivered(job.queue.destination, job.sender, job.addresses, seconds, job.origin.info)
         try:
+            if self._copies is not None and self._copies.are_wanted(job.queue.destination):
+                self._copies.delivered_fast(job)
             outcome = fast_delivery(job, replies, peer, self._metrics)
         except Exception:
             self._hold_unrecorded(job)
             return
         self._report(job, outcome)
 
-    def _note_deliveries(self, job: Job, answered: Answered, seconds: float) -> None:
+    def _note_deliveries(self, job: Job, answered: Answered, content: Sequence[bytes], seconds: float) -> None:
         destination, info = job.queue.destination, job.item.info
         taken = [recipient.address for recipient, answer in answered if answer.verdict is DeliveryStatus.DELIVERED]
         if taken:
             self._records.delivered(destination, info.sender, taken, seconds, lambda: info)
+            if self._copies is not None and self._copies.are_wanted(destination):
+                self._copies.delivered(job, taken, content)
         if not self._source.settings.routes and destination.transport is RouteKind.MAILDIR:
             for address in taken:
                 put_bounded(self.maildir_domains, canonical_domain(split(address)[1]), None, DOMAINS_MAX)

@@ -545,6 +545,8 @@ class Routes:
         """Return a copy that knows what the other members have. Their domains are never routed by `mx:` either."""
         routes = copy.copy(self)
         routes._local = self._local | members.domains
+        for name in ("smtp_stores", "relays"):  # they depend on the local domains
+            vars(routes).pop(name, None)
         routes._found, routes._found_bytes = {}, 0
         routes._members = members
         routes._routed_elsewhere = _Table()
@@ -612,9 +614,15 @@ class Routes:
 
     @cached_property
     def relays(self) -> frozenset[Destination]:
-        """The SMTP servers that pass mail on. One that has a route of its own for a local domain is a mail store."""
-        stores = {self._find(domain, ()) for domain in self._local} - self.smart_hosts
-        return frozenset(to for to in self.destinations if to.transport is RouteKind.SMTP and not to.mx) - stores
+        """The SMTP servers that pass mail on."""
+        servers = frozenset(to for to in self.destinations if to.transport is RouteKind.SMTP and not to.mx)
+        return servers - self.smtp_stores
+
+    @cached_property
+    def smtp_stores(self) -> frozenset[Destination]:
+        """The SMTP servers that are mail stores: each has a route of its own for a local domain."""
+        found = (self._find(domain, ()) for domain in self._local)
+        return frozenset(to for to in found if to is not None and to.transport is RouteKind.SMTP) - self.smart_hosts
 
     def has_domain_of(self, address: str) -> bool:
         """True if `address` is in a local domain."""

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 
+from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.interfaces import FindRecipients, LeaseHolder, MailQueue, Peers, QueueSigner, RecordStore
 from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.tokens import AccessTokens
@@ -54,6 +55,8 @@ class DeliveryServices:
     """Routes with XOAUTH2 need them."""
 
     # The process.
+    copies: MailboxCopies | None
+    """Its owner starts and closes it."""
     data_dir: str
     free_bytes_min: int
     """The files for converted texts leave this much of `data_dir`'s disk free."""

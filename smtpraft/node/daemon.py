@@ -45,6 +45,9 @@ from smtpraft.control.document import DocumentRefused, NotAdopted
 from smtpraft.control.invitations import Invitations
 from smtpraft.control.join_protocol import JoinResponder
 from smtpraft.control.named_tokens import NamedTokens
+from smtpraft.delivery.copies.files import FOLDER as COPIES_FOLDER
+from smtpraft.delivery.copies.folder import CopyFolder
+from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.errors import Removed, SmtpRaftError, Stopped
 from smtpraft.node import compiled_parts, exits, garbage, hold_level, logs, preflight, worker
@@ -60,6 +63,7 @@ from smtpraft.node.metrics import (
     node_metrics,
     worker_metrics,
 )
+from smtpraft.node.monitoring.copies import copies_metrics
 from smtpraft.node.monitoring.monitoring import Monitoring
 from smtpraft.node.monitoring.service import backup_metrics, service_facts
 from smtpraft.node.own_addresses import OwnAddresses
@@ -85,6 +89,7 @@ from smtpraft.spool.history.node import NodeHistory
 from smtpraft.spool.kv_client import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
+from smtpraft.storage.disk_space import Watermarks
 from smtpraft.storage.identity import LOG_DIRECTORY
 from smtpraft.types import NodeId
 
@@ -245,6 +250,9 @@ class Daemon:
             self.machine.on_scrubbed = self.node.compare_digests
             self.client = SpoolClient(self.node, self.machine, level=lambda: self.node.level)
             self.history = NodeHistory(config, self._data_dir, self.node, self.machine, self.client)
+            marks = Watermarks(config.cluster.disk_reserve_bytes, config.cluster.segment_bytes)
+            folder = CopyFolder(self._data_dir / COPIES_FOLDER, marks.ample_bytes)
+            self.copies = MailboxCopies(folder, self.client, level=lambda: self.node.level)
             self.keys = KeyValues(self.node, self.machine)
             self.identities = Identities(
                 self.node,
@@ -269,6 +277,7 @@ class Daemon:
                 signer=self._signer,
                 on_failure=partial(self._supervisor.stop, "limits"),
                 network=self._network,
+                copies=self.copies,
                 client_facing_name=self._certificates.client_facing_name,
                 is_draining=lambda: self.admin.draining,
                 on_status=self._on_status,
@@ -383,6 +392,8 @@ class Daemon:
         self.history.keeper.start()
         logs.configure(logs.level_now(), config.log.format, self.mail.view.get_log_prefix)
         parts.callback(self._sandbox.close)
+        self.copies.start()
+        parts.push_async_callback(self.copies.close)
         await self.mail.start(parts)
         with exits.listening("smtp.listen", ", ".join(config.smtp.listen)):
             await self.mail.listen()
@@ -478,6 +489,7 @@ class Daemon:
         yield from self.mail.comparison.metrics()
         yield from self.mail.follower.metrics()
         yield from history_metrics(self.history.keeper)
+        yield from copies_metrics(self.copies, self.client.now_ms())
         yield from backup_metrics(self.service_facts().backups)
         yield from self.monitoring.metrics()
 

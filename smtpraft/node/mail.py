@@ -28,6 +28,7 @@ from smtpraft.control.revisions import Revisions
 from smtpraft.control.rotation import NewResolver, Rotation, new_resolver
 from smtpraft.control.secrets import Secrets
 from smtpraft.control.vault import Vault
+from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.delivery import LOADED_MAX, Delivery
 from smtpraft.delivery.interfaces import QueueSigner
 from smtpraft.delivery.routes import MemberRoutes
@@ -90,6 +91,8 @@ class MailEnvironment(Generic[_Server_co]):
     signer: QueueSigner | None = None
     network: WorkerNetwork | None = None
     """Runs delivery's sessions in workers."""
+    copies: MailboxCopies | None = None
+    """The process starts it before the mail service, and closes it afterwards."""
     client_facing_name: Callable[[str], str] = lambda hostname: hostname
     is_draining: Callable[[], bool] = lambda: False
     on_status: Callable[[NodeStatus], None] = lambda status: None
@@ -217,6 +220,7 @@ class MailService(Generic[_Server_co]):
             discarding_rule=self._rules.discarding_rule,
             on_store_refusal=self.accounts.book.recheck,
             network=around.network,
+            copies=around.copies,
             flush=client.flush,
             tokens=self.accounts.tokens,
             delimiters=config.smtp.recipient_delimiter,

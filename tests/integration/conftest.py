@@ -46,6 +46,7 @@ _ALSO_WITH_A_WORKER = {
     "test_fairness",
     "test_forwarded",
     "test_long_texts",
+    "test_mailbox_copies",
     "test_outages",
     "test_ownership",
     "test_pipeline",

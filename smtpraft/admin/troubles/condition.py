@@ -7,6 +7,7 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
+from smtpraft.admin.troubles.mailbox_copies import MailboxCopiesView
 from smtpraft.cluster.base.queries import NoArguments, Query
 from smtpraft.cluster.base.repairs import ErasureReport, StateReport
 from smtpraft.runtime.addresses import host_of, is_loopback
@@ -140,6 +141,8 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     """Set if its database is damaged or in dispute, or was rebuilt recently."""
     erasure: ErasureReport | None = None
     """Set if something keeps finished mail on its disk. Release 0.5.0 does not say."""
+    mailbox_copies: MailboxCopiesView | None = None
+    """Set if copies are turned on, or some are left."""
     refusing: list[RefusingRoute] = []
     """Release 0.4.0 says of each that it refuses nearly all mail. So the other routes are in `hindered`."""
     hindered: list[RefusingRoute] = []

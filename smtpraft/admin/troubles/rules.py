@@ -19,6 +19,7 @@ from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, Refu
 from smtpraft.admin.troubles.destinations import DestinationMailView
 from smtpraft.admin.troubles.findings import CheckLevel, worst_level
 from smtpraft.admin.troubles.losses import FailedMail, Losses
+from smtpraft.admin.troubles.mailbox_copies import MailboxCopiesView, copies_troubles, summarize_copies
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.troubles.summary import MailSummaryView, span, summarize
@@ -27,13 +28,14 @@ from smtpraft.cluster.base.repairs import REQUESTED
 from smtpraft.cluster.network.stall_frames import Cause, is_stall
 from smtpraft.protocols.mail.oauth_advice import USE_OAUTH, asks_for_oauth
 from smtpraft.runtime.service_manager import manager
+from smtpraft.types import NodeId, node_order
 
 KINDS: Final = (
     *("database", "stalled"),
     *("majority", "restored", "document", "store", "relay", "refusals", "logins", "filter", "ready", "behind"),
     *("kept", "lost", "maildir", "ageing", "poison", "certificate"),
     *("way-out", "settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
-    *("backup", "erasing", "load"),
+    *("backup", "mailbox-copies", "erasing", "load"),
 )
 """In the order in which troubles of one level are listed."""
 HEALTHY: Final = "Healthy"
@@ -166,6 +168,10 @@ class TroublesView(Struct):
     destinations: Annotated[
         list[DestinationMailView], doc("The five with the most waiting or returned mail, also without a trouble.")
     ] = []
+    mailbox_copies: Annotated[
+        list[MailboxCopiesView], doc("For each member that answered, if it keeps copies of mailbox mail.")
+    ] = []
+    mailbox_copies_summary: Annotated[str, doc("How far back they reach, as a line for people.")] = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -220,7 +226,19 @@ def judge(facts: ClusterFacts) -> TroublesView:
     summary = summarize(facts.mail)
     level = troubles[0].level if troubles else "ok"
     headline = troubles[0].title if troubles else f"{HEALTHY}: {summary}"
-    return TroublesView(level, headline, troubles, facts.node_id, notices, summary, facts.mail, [*facts.destinations])
+    copies = _copies_of_nodes(facts)
+    return TroublesView(
+        level,
+        headline,
+        troubles,
+        facts.node_id,
+        notices,
+        summary,
+        facts.mail,
+        destinations=[*facts.destinations],
+        mailbox_copies=copies,
+        mailbox_copies_summary=summarize_copies(copies),
+    )
 
 
 def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -948,6 +966,16 @@ def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
             yield TroubleView("history", _WARNING, title, [condition.history_problem], remedy)
 
 
+def _mailbox_copies(facts: ClusterFacts) -> Iterator[TroubleView]:
+    for copies in _copies_of_nodes(facts):
+        yield from (TroubleView("mailbox-copies", *trouble) for trouble in copies_troubles(copies))
+
+
+def _copies_of_nodes(facts: ClusterFacts) -> list[MailboxCopiesView]:
+    found = [each.mailbox_copies for each in facts.conditions.values() if each.mailbox_copies is not None]
+    return sorted(found, key=lambda copies: node_order(NodeId(copies.node_id)))
+
+
 def _erasing(facts: ClusterFacts) -> Iterator[TroubleView]:
     for node, condition in facts.conditions.items():
         if (report := condition.erasure) is None:
@@ -1012,8 +1040,7 @@ RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_leaders, _stalls, _majority, _outages, _ways_out, _filters, _readiness, _lags, _queue, _certificates),
     *(_refusals, _harm, _losses, _routine_losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
-    _erasing,
-    *(_backups, _load),
+    *(_erasing, _backups, _mailbox_copies, _load),
 ]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Sequence
 
 from smtpraft.delivery.attempt import Undeliverable
 from smtpraft.delivery.content.text import MailText, examined
+from smtpraft.delivery.copies.keeper import SHORT_BYTES_MAX
 from smtpraft.delivery.couriers import WorkSource
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.smtp.pipeline import Attempt
@@ -45,6 +46,22 @@ class AttemptText:
             self._prepared = await self._prepare()
             self._prepared.taken_unchanged = self._taken_unchanged
         return self._prepared
+
+    async def secure_for_copy(self) -> None:
+        """If a delivery is to have a mailbox copy, make sure that the text is still there when the store answers."""
+        copies, job = self._source.copies, self._job
+        if copies is None or not copies.are_wanted(job.queue.destination) or copies.has_text(job):
+            return
+        if job.item.info.size_bytes <= SHORT_BYTES_MAX:
+            copies.hold_short(job, await self.read_all())
+        else:
+            copies.begin_long(job)
+
+    def close(self) -> None:
+        """End the attempt, once its deliveries are concluded."""
+        self.release()
+        if self._source.copies is not None:
+            self._source.copies.end_attempt(self._job)
 
     def release(self) -> None:
         """Give up the text. What the attempt has learnt about its server stays."""

@@ -212,7 +212,7 @@ class SmtpCourier:
         except (asyncio.CancelledError, QueueUnreadable):
             if delivered := _deliveries(answered):
                 self._source.conclude(job, delivered, text.content, self._peer, self._loop.time() - started)
-            text.release()
+            text.close()
             raise
         except MessageNotFound:
             is_missing = True
@@ -269,7 +269,7 @@ class SmtpCourier:
         crowded: bool,
         is_missing: bool = False,
     ) -> None:
-        """Report the answers, or give the job back if there are none. Release `text`.
+        """Report the answers, or give the job back if there are none. Close `text`.
 
         `is_missing` means that the message was not found in the queue.
         """
@@ -287,7 +287,7 @@ class SmtpCourier:
             self._source.doubt(job)
         else:
             self._source.put_back(job, first=crowded)
-        text.release()
+        text.close()
         if self._connection is not None and not self._connection.usable:
             self._leave()
 
@@ -357,6 +357,7 @@ class SmtpCourier:
                 is_reused = connection.messages > 0
             if begun is None or begun.stage is Stage.NEW:
                 was_usable = connection.usable
+                await text.secure_for_copy()
                 await text.prepared()
                 if was_usable and not connection.usable:  # the server has not waited for that
                     connection, is_reused = await self._ready_connection(fallback.asked), False

@@ -30,6 +30,7 @@ from smtpraft.admin.troubles.condition import (
     abridged,
     cut,
 )
+from smtpraft.admin.troubles.mailbox_copies import MailboxCopiesView
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, NoArguments
 from smtpraft.cluster.base.repairs import ErasureReport, StateReport
@@ -43,6 +44,7 @@ from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.session import STARTTLS
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
+from smtpraft.node.monitoring.copies import copies_view
 from smtpraft.node.monitoring.parts import MonitoredNode
 from smtpraft.node.preflight import source_problems
 from smtpraft.protocols.mail.mailbox import canonical_domain
@@ -164,6 +166,7 @@ class OwnCondition:
             stall=node.status().stalled.get(node.id, ""),
             database=None if (database := node.state_report()) == StateReport() else database,
             erasure=self._erasure(),
+            mailbox_copies=self._mailbox_copies(),
             refusing=[route for route in routes if route.refuses_all],
             hindered=[route for route in routes if not route.refuses_all],
             aged_messages=harmed.waiting,
@@ -289,6 +292,10 @@ class OwnCondition:
             for name in waiting | returned
         ]
         return sorted(found, key=lambda each: (-each.waiting - each.returned, each.name))[:TALLIES_MAX]
+
+    def _mailbox_copies(self) -> MailboxCopiesView | None:
+        copies = self._delivery.copies
+        return None if copies is None else copies_view(self._parts.node.id, copies.state(), self._parts.client.now_ms())
 
     def _erasure(self) -> ErasureReport | None:
         report = self._parts.erasure_report()

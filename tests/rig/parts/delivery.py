@@ -8,7 +8,7 @@ import os
 import random
 import socket
 import traceback
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from email.message import Message
 from functools import partial
@@ -19,6 +19,7 @@ from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import ClusterSettings, DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery, DeliveryServices
+from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.delivery import LOADED_MAX
 from smtpraft.delivery.interfaces import FindRecipients, Peers, QueueSigner
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
@@ -38,6 +39,7 @@ def new_delivery(settings: DeliverySettings, **services: Any) -> Delivery:
     """Return a delivery with these fields of `DeliveryServices`. The others are those of a node without a cluster."""
     defaults = {
         **dict.fromkeys(("records", "peers", "flush", "find_recipients", "signer", "tokens", "network", "on_failure")),
+        "copies": None,
         "lease_s": DEFAULT_LEASE_S,
         "cluster_id": b"",
         "nodes": lambda: 1,
@@ -64,6 +66,8 @@ class DeliveryRig:
         self.find_recipients: FindRecipients | None = None
         self.signer: QueueSigner | None = None
         self.peers: Peers | None = None
+        self.copies: MailboxCopies | None = None
+        self.local_domains: Sequence[str] = ()
         self.lease_s = LEASE_S
         self.has_worker = False
         """True to send through the code that a node with `smtp.workers` uses."""
@@ -97,6 +101,8 @@ class DeliveryRig:
             signer=self.signer,
             network=network,
             peers=self.peers,
+            copies=self.copies,
+            local_domains=self.local_domains,
         )
         await delivery.start()
         try:

@@ -11,6 +11,7 @@ import pytest
 from smtpraft.admin.troubles.backups import BackupFacts, LastRun
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, RefusingRoute, ServerOutage
 from smtpraft.admin.troubles.losses import FailedMail, Losses
+from smtpraft.admin.troubles.mailbox_copies import MailboxCopiesView, MissingCopiesView
 from smtpraft.admin.troubles.rules import KINDS, ClusterFacts, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.admin.views import DifferenceView
@@ -57,6 +58,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
             wall_ahead_s=3600,
             history_problem="why",
             erasure=ErasureReport("why", ["file"]),
+            mailbox_copies=MailboxCopiesView("mx1", 9, 9, 9, True, MissingCopiesView(2, 9, 9, "why", []), 1, "why"),
             failed_tasks=["charts"],
             document_problem="why",
             ignored_settings=["smtp.local_domains"],

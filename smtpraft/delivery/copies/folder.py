@@ -1,0 +1,279 @@
+"""Writes and deletes the files in `copies/`. All methods block, and one thread calls them.
+
+Short texts share a file, so that a batch of copies costs one write. A long text has a file of its own: it is written as
+a *draft* while the message is sent, and gets its name once the store has taken it. A new file ends the shared file
+before it. So the files follow each other in time, and the oldest file's name says how far back the copies reach.
+
+The copies take at most half of the space that the node would have to spare without them, and likewise of the inodes.
+When other files grow, the oldest copies go, and they are all gone before the node would free any other data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import heapq
+import itertools
+import os
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from smtpraft.delivery.copies.files import BEGINNING, CopyFileName, file_names, record_end, text_head
+from smtpraft.spool.types import MessageId
+from smtpraft.storage.disk_space import INODES_MIN
+
+SHARED_FILE_BYTES_MAX: Final = 16 * 1024 * 1024
+SHARED_FILE_MS_MAX: Final = 10 * 60_000  # by this much a copy may outlive its time
+SHARED_FILES_MIN: Final = 10  # in the copies' space and in their time, so that deleting one file takes few of them
+FREE_INODES_MIN: Final = 2 * INODES_MIN
+MISSING_FILE: Final = "missing.json"
+NO_ROOM: Final = "the disk has too little free space"
+
+_DRAFT: Final = "draft-"
+_OLD_FILE: Final = os.O_WRONLY | os.O_APPEND
+_NEW_FILE: Final = _OLD_FILE | os.O_CREAT | os.O_EXCL
+
+
+class MissingCopies(msgspec.Struct, frozen=True):
+    """The deliveries that have no copy. Times are cluster time."""
+
+    count: int
+    first_ms: int
+    last_ms: int
+    expires_ms: int
+    """When the last of these copies would have been deleted."""
+    reason: str
+    """Of the last."""
+    ids: list[str]
+    """The last few messages."""
+
+
+class ShortCopy(NamedTuple):
+    """The two records of a copy for the shared file."""
+
+    message: MessageId
+    text: bytes
+    delivery: bytes
+
+
+class FolderUsage(NamedTuple):
+    """What the folder holds."""
+
+    size_bytes: int = 0
+    oldest: CopyFileName | None = None
+    is_short_of_room: bool = False
+    """True if copies were deleted for room whose time is not over yet."""
+
+
+@dataclass(slots=True)
+class CopyDraft:
+    """The file of a long text."""
+
+    message: MessageId
+    text_bytes: int
+    fd: int | None = None
+    path: Path | None = None
+    """Set until the file has its final name."""
+    checksum: int = 0
+
+
+@dataclass(slots=True)
+class _SharedFile:
+    name: CopyFileName
+    messages: set[MessageId] = field(default_factory=set)
+    """Those whose text it has."""
+
+
+class CopyFolder:
+    """The folder of one node. Its methods raise OSError, unless they say otherwise."""
+
+    def __init__(self, path: Path, free_bytes_min: int) -> None:
+        """Nothing is touched yet, and the folder is made only for the first copy."""
+        self._path = path
+        self._free_bytes_min = free_bytes_min
+        self._is_listed = False
+        """False if the fields below may differ from the folder. So it is cleared around each step that may fail."""
+        self._names: list[CopyFileName] = []
+        """A heap: the first is the next to be deleted."""
+        self._sizes: dict[CopyFileName, int] = {}
+        self._files_bytes = 0
+        self._drafts: dict[Path, int] = {}
+        """The final size of each draft, for which room is held."""
+        self._draft_numbers = itertools.count()
+        self._shared: _SharedFile | None = None
+        self._newest_ms = 0
+        self._short_until_ms = 0
+
+    def upkeep(self, now_ms: int) -> FolderUsage:
+        """Delete the files that have expired, and those for which there is no room any more."""
+        if self._names and not self._file(self._names[0]).exists():  # an operator has deleted files
+            self._is_listed = False
+        self._list()
+        while self._names and self._names[0].expires_ms <= now_ms:
+            self._delete_oldest()
+        if not self._names:
+            return FolderUsage()
+        self._make_room(0)
+        return FolderUsage(self._files_bytes, self._names[0] if self._names else None, now_ms < self._short_until_ms)
+
+    def append(self, copies: Sequence[ShortCopy], now_ms: int, keep_ms: int) -> None:
+        """Write `copies` to the shared file."""
+        room_bytes = self._make_room(sum(len(copy.text) + len(copy.delivery) for copy in copies))
+        shared, self._shared = self._shared, None  # nothing is appended after a write that fails
+        if shared is not None and self._takes_more(shared.name, now_ms, keep_ms, room_bytes):
+            flags, records = _OLD_FILE, []
+        else:
+            shared = _SharedFile(self._add_name(now_ms, keep_ms))
+            flags, records = _NEW_FILE, [BEGINNING]
+        for copy in copies:
+            if copy.message not in shared.messages:
+                shared.messages.add(copy.message)
+                records.append(copy.text)
+            records.append(copy.delivery)
+        data = b"".join(records)
+        self._is_listed = False
+        fd = os.open(self._file(shared.name), flags, 0o600)
+        try:
+            _write(fd, data)
+        finally:
+            os.close(fd)
+        self._is_listed = True
+        self._count(shared.name, len(data))
+        self._shared = shared
+
+    def begin_draft(self, draft: CopyDraft) -> None:
+        """Make room for the text, and create its file. Call `end_draft` whether this succeeds or not."""
+        self._make_room(draft.text_bytes)
+        draft.path = self._path / f"{_DRAFT}{next(self._draft_numbers)}"
+        self._drafts[draft.path] = draft.text_bytes
+        draft.fd = os.open(draft.path, _NEW_FILE, 0o600)
+        _write(draft.fd, BEGINNING + text_head(draft.message, draft.text_bytes))
+
+    def extend_draft(self, draft: CopyDraft, part: bytes) -> None:
+        """Write the next part of the text."""
+        assert draft.fd is not None
+        draft.checksum = zlib.crc32(part, draft.checksum)
+        _write(draft.fd, part)
+
+    def publish_draft(self, draft: CopyDraft, deliveries: bytes, now_ms: int, keep_ms: int) -> None:
+        """Add the records `deliveries` to a draft that has its whole text. The first call gives the file its name."""
+        assert draft.fd is not None
+        if draft.path is None:
+            _write(draft.fd, deliveries)
+            return
+        _write(draft.fd, record_end(draft.checksum) + deliveries)
+        self._list()
+        self._shared = None
+        name = self._add_name(now_ms, keep_ms)
+        self._is_listed = False
+        draft.path.rename(self._file(name))
+        self._is_listed = True
+        del self._drafts[draft.path]
+        draft.path = None
+        self._count(name, os.fstat(draft.fd).st_size)
+
+    def end_draft(self, draft: CopyDraft) -> None:
+        """Close the draft's file, and delete it unless it was published. Raises nothing."""
+        with contextlib.suppress(OSError):
+            if draft.fd is not None:
+                os.close(draft.fd)
+        if draft.path is not None:
+            del self._drafts[draft.path]
+            try:
+                draft.path.unlink(missing_ok=True)
+            except OSError:
+                self._is_listed = False
+
+    def load_missing(self) -> MissingCopies | None:
+        """Return what `save_missing` has stored, if it can be read. Raises nothing."""
+        try:
+            return msgspec.json.decode((self._path / MISSING_FILE).read_bytes(), type=MissingCopies)
+        except (OSError, ValueError):
+            return None
+
+    def save_missing(self, missing: MissingCopies | None) -> None:
+        """Store `missing` for the next start, or delete the file."""
+        path = self._path / MISSING_FILE
+        if missing is None:
+            path.unlink(missing_ok=True)
+            return
+        self._path.mkdir(mode=0o700, exist_ok=True)
+        new = path.with_suffix(".new")
+        new.write_bytes(msgspec.json.encode(missing))
+        new.replace(path)
+
+    def _list(self) -> None:
+        """Read the folder unless it is known, and delete the drafts that a crash has left."""
+        if self._is_listed:
+            return
+        self._shared = None
+        self._sizes = {name: self._file(name).stat().st_size for name in file_names(self._path)}
+        self._names = sorted(self._sizes)
+        self._files_bytes = sum(self._sizes.values())
+        self._newest_ms = max([self._newest_ms, *(name.first_ms for name in self._names)])
+        for path in self._path.glob(f"{_DRAFT}*"):
+            if path not in self._drafts:
+                path.unlink()
+        self._is_listed = True
+
+    def _make_room(self, new_bytes: int) -> int:
+        """Delete the oldest files until `new_bytes` more fit. Return the space that the copies may take in all."""
+        self._list()
+        try:
+            disk = os.statvfs(self._path)
+        except FileNotFoundError:
+            self._is_listed = False
+            self._path.mkdir(mode=0o700)
+            return self._make_room(new_bytes)
+        room_bytes = (disk.f_bavail * disk.f_frsize + self._files_bytes - self._free_bytes_min) // 2
+        # A file system that allocates inodes on demand reports a total of zero.
+        files_max = (disk.f_favail + len(self._names) - FREE_INODES_MIN) // 2 if disk.f_files else len(self._names) + 1
+        wanted_bytes = new_bytes + sum(self._drafts.values())
+        if new_bytes and (wanted_bytes > room_bytes or files_max < 1):
+            raise OSError(errno.ENOSPC, NO_ROOM)
+        while self._names and (self._files_bytes + wanted_bytes > room_bytes or len(self._names) > files_max):
+            self._short_until_ms = self._names[0].expires_ms
+            self._delete_oldest()
+        return room_bytes
+
+    def _takes_more(self, name: CopyFileName, now_ms: int, keep_ms: int, room_bytes: int) -> bool:
+        """True if a copy of now may go into the shared file `name`."""
+        has_room = self._sizes[name] < min(SHARED_FILE_BYTES_MAX, room_bytes // SHARED_FILES_MIN)
+        return has_room and now_ms + keep_ms <= name.expires_ms <= _expiry_ms(max(now_ms, name.first_ms), keep_ms)
+
+    def _add_name(self, now_ms: int, keep_ms: int) -> CopyFileName:
+        first_ms = self._newest_ms = max(now_ms, self._newest_ms + 1)
+        name = CopyFileName(_expiry_ms(now_ms, keep_ms), first_ms)
+        heapq.heappush(self._names, name)
+        self._sizes[name] = 0
+        return name
+
+    def _count(self, name: CopyFileName, size_bytes: int) -> None:
+        self._sizes[name] += size_bytes
+        self._files_bytes += size_bytes
+
+    def _delete_oldest(self) -> None:
+        self._file(self._names[0]).unlink(missing_ok=True)
+        name = heapq.heappop(self._names)
+        self._files_bytes -= self._sizes.pop(name)
+        if self._shared is not None and self._shared.name == name:
+            self._shared = None
+
+    def _file(self, name: CopyFileName) -> Path:
+        return self._path / str(name)
+
+
+def _expiry_ms(now_ms: int, keep_ms: int) -> int:
+    """Return the expiry of a file that is begun now. It leaves time for the copies that are still to be added."""
+    return now_ms + keep_ms + min(SHARED_FILE_MS_MAX, keep_ms // SHARED_FILES_MIN)
+
+
+def _write(fd: int, data: bytes) -> None:
+    view = memoryview(data)
+    while view:
+        view = view[os.write(fd, view) :]

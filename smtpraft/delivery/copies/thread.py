@@ -1,0 +1,56 @@
+"""A thread for a disk that may hang. Unlike a `ThreadPoolExecutor`, it does not keep the process from ending."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+_T = TypeVar("_T")
+
+
+class DiskThread:
+    """Runs calls in the order of their arrival. The caller bounds their number."""
+
+    def __init__(self, name: str) -> None:
+        self._calls: SimpleQueue[tuple[Future[Any], Callable[..., Any], tuple[object, ...]] | None] = SimpleQueue()
+        self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
+        self._busy_since: float | None = None
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread.start()
+
+    def close(self) -> None:
+        """Let the thread end after the calls that wait."""
+        self._calls.put(None)
+
+    def run(self, function: Callable[..., _T], *arguments: object) -> asyncio.Future[_T]:
+        """Queue a call, and return its result. Cancelling the result drops a call that has not begun."""
+        future: Future[_T] = Future()
+        self._calls.put((future, function, arguments))
+        return asyncio.wrap_future(future)
+
+    def busy_s(self) -> float:
+        """Return for how long the current call has run, or 0."""
+        since = self._busy_since
+        return 0.0 if since is None else time.monotonic() - since
+
+    def _serve(self) -> None:
+        while (call := self._calls.get()) is not None:
+            self._call(*call)
+            del call  # it may hold a megabyte of mail
+
+    def _call(self, future: Future[Any], function: Callable[..., Any], arguments: tuple[object, ...]) -> None:
+        if not future.set_running_or_notify_cancel():
+            return
+        self._busy_since = time.monotonic()
+        try:
+            future.set_result(function(*arguments))
+        except Exception as error:
+            future.set_exception(error)
+        self._busy_since = None

@@ -1,0 +1,238 @@
+"""Each delivery to a mail store has a copy with the addresses that the store took, and no delivery waits for it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from smtpraft.delivery.copies import keeper
+from smtpraft.delivery.copies.files import read_copies
+from smtpraft.delivery.copies.folder import CopyFolder
+from smtpraft.delivery.copies.keeper import MailboxCopies
+from smtpraft.features import Feature
+from tests.rig.parts.delivery import DeliveryRig
+from tests.rig.parts.fake_queue import CONTENT
+from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.waiting import until
+
+KEEP = {"mailbox_copies_s": 3600.0}
+LINE = b"x" * 98 + b"\r\n"
+TEXTS = {
+    "short": [CONTENT],
+    "fast path": [CONTENT + LINE * 2000],
+    "one part": [CONTENT + LINE * 9000],
+    "long": [CONTENT + LINE * 9000, LINE * 9000, b"the end\r\n"],
+}
+
+
+class GatedFolder(CopyFolder):
+    """Its disk hangs while `gate` is cleared."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, 0)
+        self.gate = threading.Event()
+        self.gate.set()
+
+    def _make_room(self, new_bytes: int) -> int:
+        assert self.gate.wait(60)
+        return super()._make_room(new_bytes)
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "copies"
+
+
+@contextlib.asynccontextmanager
+async def copying(rig: DeliveryRig, folder: CopyFolder) -> AsyncIterator[MailboxCopies]:
+    rig.copies = copies = MailboxCopies(folder, rig.queue, lambda: rig.level)
+    copies.start()
+    try:
+        yield copies
+    finally:
+        await copies.close()
+
+
+def copied(path: Path) -> list[tuple[str, str, bytes]]:
+    """Return the message, the address and the text of each copy for each of its addresses."""
+    found = []
+    for copy in read_copies(path):
+        text = b"".join(copy.pieces())
+        found += [(copy.delivery.id, address, text) for address in copy.delivery.recipients]
+    return sorted(found)
+
+
+def files_in(path: Path) -> list[Path]:
+    return list(path.iterdir())
+
+
+def has_whole_draft(path: Path) -> bool:
+    return any(draft.read_bytes().endswith(TEXTS["long"][-1]) for draft in path.glob("draft-*"))
+
+
+def by_local_part(stage: str, said: str) -> str:
+    refusals = {("rcpt", "gone"): "550 5.1.1 unknown", ("dot", "full"): "452 4.2.2 over quota"}
+    return refusals.get((stage, said.partition("@")[0]), OK)
+
+
+@pytest.mark.parametrize("in_memory", [True, False], ids=["new", "from disk"])
+@pytest.mark.parametrize("text", TEXTS)
+async def test_a_copy_has_the_whole_text_and_the_exact_addresses(
+    rig: DeliveryRig, path: Path, text: str, in_memory: bool
+) -> None:
+    rig.queue.in_memory = in_memory
+    addresses = ["Ann+Shop@example.org", '"../b o b"@example.org']
+    async with (
+        Sink(lmtp=True) as sink,
+        copying(rig, CopyFolder(path, 0)) as copies,
+        rig.deliver(("*", sink.url), connections_per_route=1, **KEEP),
+    ):
+        infos = []
+        for _ in range(3):  # the first opens the connection
+            sink.holds["dot"] = asyncio.Event()
+            infos.append(rig.queue.accept(addresses, TEXTS[text]))
+            if text == "long":
+                await until(lambda: has_whole_draft(path), "the text is written before the store answers")
+            sink.holds["dot"].set()
+            await rig.queue.wait_empty()
+            await until(lambda: not copies.state().waiting, "the copy is written")
+    assert copied(path) == sorted((info.id, each, b"".join(TEXTS[text])) for info in infos for each in addresses)
+    assert (copies.written_count, copies.missed_count) == (3, 0)
+
+
+@pytest.mark.parametrize("in_memory", [True, False], ids=["in memory", "evicted"])
+async def test_fast_jobs_have_copies(
+    rig: DeliveryRig, path: Path, monkeypatch: pytest.MonkeyPatch, in_memory: bool
+) -> None:
+    def evict(stage: str, said: str) -> str:
+        if stage == "dot" and not in_memory:
+            monkeypatch.setattr(rig.queue, "body_view", lambda *_: None)
+        return OK
+
+    async with (
+        Sink(evict, lmtp=True) as sink,
+        copying(rig, CopyFolder(path, 0)) as copies,
+        rig.deliver(("*", sink.url), **KEEP),
+    ):
+        rig.queue.commit_s = 0.2
+        for count in (1, 5):  # a node's first message gets no fast job
+            rig.queue.commit([[f"u{number}@example.org", "all@example.org"] for number in range(count)])
+            await rig.queue.wait_empty()
+    assert rig.queue.encoded == (0 if rig.has_worker else 5)
+    assert sorted(each[1:] for each in copied(path)) == sorted(
+        (address, CONTENT) for mail in sink.received for address in mail.recipients
+    )
+    assert copies.written_count == 6
+
+
+@pytest.mark.parametrize("text", ["short", "long"])
+async def test_only_what_the_store_took_is_copied_and_a_list_costs_one_text(
+    rig: DeliveryRig, path: Path, text: str
+) -> None:
+    rig.queue.in_memory = False
+    taken = [f"u{number}@example.org" for number in range(120)]
+    async with (
+        Sink(by_local_part, lmtp=True) as sink,
+        copying(rig, CopyFolder(path, 0)),
+        rig.deliver(("*", sink.url), retry_s=[3600], **KEEP),
+    ):
+        info = rig.queue.accept([*taken, "gone@example.org", "full@example.org"], TEXTS[text], sender="")
+        untaken = rig.queue.accept(["full@example.org"], TEXTS[text])
+        await rig.queue.wait(lambda: all(rig.queue.infos[each.id].recipients[-1].attempts for each in (info, untaken)))
+    whole = b"".join(TEXTS[text])
+    assert copied(path) == sorted((info.id, address, whole) for address in taken)
+    await until(lambda: len(files_in(path)) == 1, "the drafts are deleted")
+    assert files_in(path)[0].read_bytes().count(whole) == 1
+
+
+async def test_only_mail_stores_get_copies(rig: DeliveryRig, path: Path, tmp_path: Path) -> None:
+    rig.local_domains = ["own.example", "relayed.example", "box.example"]
+    async with Sink() as own, Sink() as partner, Sink() as relay, Sink(lmtp=True) as store:
+        routes = {"own.example": own.url, "partner.example": partner.url, "lmtp.example": store.url}
+        routes |= {"box.example": f"maildir://{tmp_path}/box", "junk.example": "discard:", "*": relay.url}
+        async with copying(rig, CopyFolder(path, 0)), rig.deliver(*routes.items(), **KEEP):
+            rig.queue.accept([f"ann@{domain}" for domain in (*list(routes)[:-1], "relayed.example", "far.example")])
+            await rig.queue.wait_empty()
+    assert [address for _, address, _ in copied(path)] == ["ann@lmtp.example", "ann@own.example"]
+
+
+async def test_copies_are_off_unless_asked_for(rig: DeliveryRig, path: Path) -> None:
+    async with Sink(lmtp=True) as sink, copying(rig, CopyFolder(path, 0)), rig.deliver(("*", sink.url)):
+        for text in TEXTS.values():
+            rig.queue.accept(["ann@example.org"], text)
+        await rig.queue.wait_empty()
+    assert files_in(path.parent) == []
+
+
+async def test_below_the_level_nothing_is_written_and_the_reason_is_given(
+    rig: DeliveryRig, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "LEVEL_WAIT_S", 0.0)
+    rig.level = Feature.MAILBOX_COPIES - 1
+    async with (
+        Sink(lmtp=True) as sink,
+        copying(rig, CopyFolder(path, 0)) as copies,
+        rig.deliver(("*", sink.url), **KEEP),
+    ):
+        for text in ("short", "long"):
+            rig.queue.accept(["ann@example.org"], TEXTS[text])
+        await rig.queue.wait_empty()
+    missing = copies.state().missing
+    assert (missing.count, missing.reason, files_in(path.parent)) == (2, keeper.LEVEL_TOO_LOW, [])
+
+
+async def test_the_first_mail_of_a_new_cluster_is_copied_once_the_level_has_risen(
+    rig: DeliveryRig, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "LEVEL_WAIT_S", 3600.0)
+    rig.level = 1
+    async with Sink(lmtp=True) as sink, copying(rig, CopyFolder(path, 0)), rig.deliver(("*", sink.url), **KEEP):
+        info = rig.queue.accept(["ann@example.org"])
+        await rig.queue.wait_empty()
+        rig.level = Feature.MAILBOX_COPIES
+    assert copied(path) == [(info.id, "ann@example.org", CONTENT)]
+
+
+async def test_a_hung_disk_delays_no_delivery_and_each_copy_is_written_or_counted(
+    rig: DeliveryRig, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "BACKLOG_BYTES_MAX", 500_000)
+    monkeypatch.setattr(keeper, "DRAFTS_MAX", 2)
+    monkeypatch.setattr(keeper, "HUNG_S", 0.01)
+    folder = GatedFolder(path)
+    folder.gate.clear()
+    async with Sink(lmtp=True) as sink, copying(rig, folder) as copies, rig.deliver(("*", sink.url), **KEEP):
+        for text in ["fast path"] * 6 + ["long"] * 3:
+            rig.queue.accept(["ann@example.org"], TEXTS[text])
+        await rig.queue.wait_empty()
+        await until(lambda: copies.state().problem == keeper.TOO_SLOW, "the hang is noticed")
+        state = copies.state()
+        assert (state.waiting, state.missing.count, state.missing.reason) == (3 + 2, 3 + 1, keeper.TOO_SLOW)
+        folder.gate.set()
+        await until(lambda: not copies.state().waiting, "the disk has caught up")
+    assert (len(copied(path)), copies.missed_count) == (3, 6)
+    async with copying(rig, CopyFolder(path, 0)) as restarted:
+        await until(lambda: restarted.state().missing, "the next start knows what is missing")
+        assert restarted.state().missing == copies.state().missing
+
+
+async def test_copies_and_the_note_of_missing_ones_expire_after_the_setting_is_turned_off(
+    rig: DeliveryRig, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "DRAFTS_MAX", 0)
+    monkeypatch.setattr(keeper, "UPKEEP_S", 0.01)
+    async with Sink(lmtp=True) as sink, copying(rig, CopyFolder(path, 0)), rig.deliver(("*", sink.url), **KEEP):
+        for text in ("short", "long"):
+            rig.queue.accept(["ann@example.org"], TEXTS[text])
+        await rig.queue.wait_empty()
+    assert len(files_in(path)) == 2
+    async with copying(rig, CopyFolder(path, 0)) as copies:
+        await until(lambda: copies.state().usage.oldest, "the folder is read")
+        later_ms = rig.queue.now_ms() + 3600_000 + 360_000
+        monkeypatch.setattr(rig.queue, "now_ms", lambda: later_ms)
+        await until(lambda: not files_in(path), "all has expired")
