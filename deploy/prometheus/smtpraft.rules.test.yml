@@ -201,6 +201,21 @@ tests:
               summary: "a cannot write its history of mail"
               description: "Mail is not affected, but `smtpraft trace` may miss some. The node's log says why."
 
+  - name: mailbox copies that are missing, for an hour after the last
+    interval: 1m
+    input_series:
+      - {series: 'smtpraft_mailbox_copies_missed_total{instance="a"}', values: "0x10 3x80"}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: SmtpraftMailboxCopiesMissing}
+      - eval_time: 15m
+        alertname: SmtpraftMailboxCopiesMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "a could not write some mailbox copies"
+              description: "Mail is delivered, but only the mail store has it. `smtpraft status` says why."
+      - {eval_time: 80m, alertname: SmtpraftMailboxCopiesMissing}
+
   - name: a first certificate that cannot be ordered
     interval: 1m
     input_series:

@@ -296,6 +296,13 @@ groups:
           summary: "{{ $labels.instance }} cannot write its history of mail"
           description: "Mail is not affected, but `smtpraft trace` may miss some. The node's log says why."
 
+      - alert: SmtpraftMailboxCopiesMissing
+        expr: increase(smtpraft_mailbox_copies_missed_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} could not write some mailbox copies"
+          description: "Mail is delivered, but only the mail store has it. `smtpraft status` says why."
+
       - alert: SmtpraftBackupFailed
         expr: max by (job) (smtpraft_backup_failed) == 1
         for: 30m

@@ -239,7 +239,8 @@ class Daemon:
             raise CommandError(Exit.CONFIG, f"node.data_dir: cannot use {self._data_dir}: {reason}") from None
         self._had_log = (self._data_dir / LOG_DIRECTORY).exists()
         node_id = NodeId(config.node.id)
-        self.machine = SpoolMachine(str(spool / "queue.db"), node_id)
+        database = spool / "queue.db"
+        self.machine = SpoolMachine(str(database), node_id)
         try:
             hold = hold_level.read(self.data_dir)
             self._options = dataclasses.replace(node_options(config, self._secret), hold_level=hold)
@@ -251,7 +252,7 @@ class Daemon:
             self.client = SpoolClient(self.node, self.machine, level=lambda: self.node.level)
             self.history = NodeHistory(config, self._data_dir, self.node, self.machine, self.client)
             marks = Watermarks(config.cluster.disk_reserve_bytes, config.cluster.segment_bytes)
-            folder = CopyFolder(self._data_dir / COPIES_FOLDER, marks.ample_bytes)
+            folder = CopyFolder(self._data_dir / COPIES_FOLDER, marks.ample_bytes, database)
             self.copies = MailboxCopies(folder, self.client, level=lambda: self.node.level)
             self.keys = KeyValues(self.node, self.machine)
             self.identities = Identities(

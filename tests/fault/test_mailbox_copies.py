@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import hashlib
 import re
+import shutil
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
@@ -15,6 +16,7 @@ import pytest
 
 from smtpraft.delivery.copies.files import read_copies
 from smtpraft.delivery.copies.keeper import BACKLOG_BYTES_MAX
+from smtpraft.storage.disk_space import Watermarks
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
 from tests.rig.cluster.previous import wait_level
@@ -25,11 +27,13 @@ from .mounts import MIB, Mounts
 
 pytestmark = [pytest.mark.nodes, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
-SMALL_DISK_BYTES: Final = 64 * MIB
+SMALL_DISK_BYTES: Final = 96 * MIB
 SMALL: Final = {
     "CLUSTER__SEGMENT_BYTES": str(2 * MIB),
     "CLUSTER__DISK_RESERVE_BYTES": str(8 * MIB),
     "CLUSTER__LOG_CACHE_BYTES": str(4 * MIB),
+    "CLUSTER__SNAPSHOT_THRESHOLD_BYTES": str(4 * MIB),  # the log's default size would fill the disk by itself
+    "CLUSTER__MAX_LOG_ENTRIES": "40",
 }
 
 
@@ -53,6 +57,13 @@ def copied(*nodes: RigNode) -> Counter[tuple[str, bytes]]:
 
 def taken(store: Sink) -> Counter[tuple[str, bytes]]:
     return Counter((to, hashlib.sha256(mail.content).digest()) for mail in store.received for to in mail.recipients)
+
+
+def take_spare_room(filler: Path) -> None:
+    """Leave as much of a small disk free as the node needs before it frees data of its own."""
+    marks = Watermarks(int(SMALL["CLUSTER__DISK_RESERVE_BYTES"]), int(SMALL["CLUSTER__SEGMENT_BYTES"]))
+    with filler.open("ab") as file:
+        file.write(bytes(max(0, shutil.disk_usage(filler.parent).free - marks.nearly_full_bytes)))
 
 
 async def health(node: RigNode) -> dict[str, Any]:
@@ -138,6 +149,18 @@ async def test_copies_of_ten_times_a_small_disk_cause_no_refusal_and_no_election
             await until(lambda: last <= copied(sender), "the newest copies are there")
             notices = [each["title"] for each in (await health(sender))["notices"]]
             assert f"{sender.id} deletes mailbox copies before their time" in notices
+
+            # Other files now take all the room that the node has to spare, the copies' half included.
+            filler = sender.directory / "data" / "filler"
+
+            async def has_given_way() -> bool:
+                take_spare_room(filler)
+                await sender.send("bob@example.net", "ann@example.org", text_of(1000))
+                return not copied(sender)
+
+            await until(has_given_way, "all copies have gone")
+            await stage.settle()
+            assert {(await node.api("/v1/status"))["term"] for node in stage.cluster.nodes} == {term}
 
 
 @pytest.mark.slow

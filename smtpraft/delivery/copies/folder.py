@@ -92,10 +92,11 @@ class _SharedFile:
 class CopyFolder:
     """The folder of one node. Its methods raise OSError, unless they say otherwise."""
 
-    def __init__(self, path: Path, free_bytes_min: int) -> None:
-        """Nothing is touched yet, and the folder is made only for the first copy."""
+    def __init__(self, path: Path, free_bytes_min: int, database: Path | None = None) -> None:
+        """The node needs `free_bytes_min`, and room for a snapshot of `database`. The first copy makes the folder."""
         self._path = path
         self._free_bytes_min = free_bytes_min
+        self._database = database
         self._is_listed = False
         """False if the fields below may differ from the folder. So it is cleared around each step that may fail."""
         self._names: list[CopyFileName] = []
@@ -230,7 +231,7 @@ class CopyFolder:
             self._is_listed = False
             self._path.mkdir(mode=0o700)
             return self._make_room(new_bytes)
-        room_bytes = (disk.f_bavail * disk.f_frsize + self._files_bytes - self._free_bytes_min) // 2
+        room_bytes = (disk.f_bavail * disk.f_frsize + self._files_bytes - self._needed_bytes()) // 2
         # A file system that allocates inodes on demand reports a total of zero.
         files_max = (disk.f_favail + len(self._names) - FREE_INODES_MIN) // 2 if disk.f_files else len(self._names) + 1
         wanted_bytes = new_bytes + sum(self._drafts.values())
@@ -240,6 +241,14 @@ class CopyFolder:
             self._short_until_ms = self._names[0].expires_ms
             self._delete_oldest()
         return room_bytes
+
+    def _needed_bytes(self) -> int:
+        """Return the free space that the node cannot spare."""
+        snapshot_bytes = 0
+        if self._database is not None:
+            with contextlib.suppress(FileNotFoundError):  # it is being replaced
+                snapshot_bytes = self._database.stat().st_size
+        return self._free_bytes_min + snapshot_bytes
 
     def _takes_more(self, name: CopyFileName, now_ms: int, keep_ms: int, room_bytes: int) -> bool:
         """True if a copy of now may go into the shared file `name`."""

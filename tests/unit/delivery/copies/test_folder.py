@@ -164,6 +164,15 @@ def test_copies_give_way_to_other_files_and_then_none_is_written(path: Path, mon
         folder.append([short(100)], 102, KEEP_MS)
 
 
+def test_copies_leave_room_for_a_snapshot(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    database = path.with_name("queue.db")
+    database.write_bytes(bytes(800 * KIB))
+    disk, folder = Disk(path, monkeypatch, 1000 * KIB), CopyFolder(path, 0, database)
+    for index in range(1, 90):
+        folder.append([short(index, bytes(10 * KIB))], index, KEEP_MS)
+    assert 0 < disk.copies_bytes <= 100 * KIB
+
+
 def test_a_text_that_cannot_fit_pushes_out_no_copy(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Disk(path, monkeypatch, 1000 * KIB)
     folder = CopyFolder(path, 0)
