@@ -27,7 +27,7 @@ from smtpraft.features import Feature
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.types import MessageId, MessageInfo, MessageNotFound
 
-log = logging.getLogger("smtpraft.delivery.copies")
+log = logging.getLogger(__name__)
 
 SHORT_BYTES_MAX: Final = 1024 * 1024
 BACKLOG_BYTES_MAX: Final = 32 * 1024 * 1024  # of short copies
