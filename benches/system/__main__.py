@@ -23,6 +23,8 @@ from smtpraft.tools.bench.targets import check_target, rows
 ALL: Final = {
     "real": realmail.measure,
     "rules": realmail.measure_rules,
+    "copies": realmail.measure_copies,
+    "program": realmail.measure_program,
     "model": realmail.measure_model,
     "model-check": lambda plan: realmail.measure_model(plan, "--check"),
     "sizes": builds.measure,

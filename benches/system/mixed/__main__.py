@@ -84,6 +84,9 @@ def _measure(arguments: argparse.Namespace, plan: BenchPlan) -> None:
         figures.values = earlier.values
         figures.warnings += earlier.warnings
     for load, number, system in itertools.product(arguments.loads, range(1, plan.rounds + 1), arguments.systems):
+        if LOADS[load].program and system in (*_OTHER_BUILD, "postfix"):
+            plan.progress(f"{load}: left out for {tables.SYSTEMS[system]}")
+            continue
         plan.progress(f"{load}: {tables.SYSTEMS[system]}")
         found = _run_once(arguments, plan, load, system)
         row = f"{system}.mixed.{load}"

@@ -12,8 +12,8 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from benches.system.realmail.network import SMTP_PORT
-from benches.system.realmail.receiver import Arrival, ReceivingSession
+from benches.system.realmail.network import HTTP_PORT, SMTP_PORT
+from benches.system.realmail.receiver import Arrival, ProgramSession, ReceivingSession
 
 LATE_GREETING_S: Final = 6.0  # postscreen's default
 SCAN_S: Final = 20.0
@@ -36,13 +36,15 @@ class Behaviour(Enum):
     """It reads 1 MB a second on each connection."""
     CRAWLING = auto()
     """It reads 40 KB a second on each connection."""
+    PROGRAM = auto()
+    """It is a program behind an `http://` route, and reads 1 MB a second on each connection."""
     SILENT = auto()
     """It accepts connections, and never greets."""
     DEAD = auto()
     """Requests for a connection get no answer."""
 
 
-_BYTES_PER_S: Final = {Behaviour.NARROW: 1_000_000, Behaviour.CRAWLING: 40_000}
+_BYTES_PER_S: Final = {Behaviour.NARROW: 1_000_000, Behaviour.CRAWLING: 40_000, Behaviour.PROGRAM: 1_000_000}
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,9 @@ async def listen(domains: Iterable[Domain], offers_tls: bool, arrivals: list[Arr
             case Behaviour.NARROW | Behaviour.CRAWLING:
                 session = partial(NarrowSession, arrivals, tls, _BYTES_PER_S[domain.behaviour])
                 await loop.create_server(session, sock=_narrow_listener(address))
+            case Behaviour.PROGRAM:
+                program = partial(NarrowProgramSession, arrivals, _BYTES_PER_S[domain.behaviour])
+                await loop.create_server(program, sock=_narrow_listener((domain.address, HTTP_PORT)))
             case Behaviour.SILENT:
                 await loop.create_server(asyncio.Protocol, *address)
             case Behaviour.DEAD:
@@ -124,6 +129,25 @@ class NarrowSession(ReceivingSession):
         if was_in_data and self._in_data:
             self._transport.pause_reading()
             self._timer = self._loop.call_later(len(data) / self._bytes_per_s, self._transport.resume_reading)
+
+
+class NarrowProgramSession(ProgramSession):
+    """Reads requests at `bytes_per_s`."""
+
+    def __init__(self, arrivals: list[Arrival], bytes_per_s: int) -> None:
+        super().__init__(arrivals)
+        self._bytes_per_s = bytes_per_s
+        self._timer: asyncio.TimerHandle | None = None
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        self._transport.pause_reading()
+        pause_s = len(data) / self._bytes_per_s
+        self._timer = asyncio.get_running_loop().call_later(pause_s, self._transport.resume_reading)
 
 
 class ScanningSession(ReceivingSession):

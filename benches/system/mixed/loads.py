@@ -38,6 +38,8 @@ class Load:
     """The number of recipients of each message."""
     relay: Domain | None = None
     """If given, its server takes all outgoing mail, in place of the domains' own servers."""
+    program: Domain | None = None
+    """If given, this domain's mail is posted to a program. Only this build can run such a load."""
     urgent: tuple[UrgentMail, ...] = ()
     """What the same login sends meanwhile."""
 
@@ -110,6 +112,7 @@ _SCANNED: Final = Load(
     batch_recipients=1,
     urgent=(UrgentMail.INVOICE,),
 )
+_PROGRAM: Final = Domain(0, Behaviour.PROGRAM)
 
 LOADS: Final = {
     "newsletter": _NEWSLETTER,
@@ -142,6 +145,15 @@ LOADS: Final = {
         partial(_alike, Behaviour.CRAWLING),
         memory_mb=512,
         batch_recipients=1,
+    ),
+    "program": Load(
+        "32 messages of 25 MB for a program that reads 1 MB/s on each connection",
+        25_000_000,
+        32,
+        lambda count: [_PROGRAM] * count,
+        memory_mb=512,
+        batch_recipients=1,
+        program=_PROGRAM,
     ),
     "newsletter-x10": replace(
         _NEWSLETTER, label="200 KB for 200,000 recipients at 3,000 domains", recipients=200_000, urgent=()

@@ -27,7 +27,7 @@ from benches.system.mixed.traffic import USERS, Traffic
 from benches.system.realmail import network
 from benches.system.realmail.receiver import Receiver
 from benches.system.realmail.rounds import run_inside
-from benches.system.realmail.systems import MailSystem, Nodes, PostfixWithHelpers, with_relay
+from benches.system.realmail.systems import MailSystem, Nodes, PostfixWithHelpers, with_program, with_relay
 from benches.system.realmail.workloads import Filters
 from benches.system.tlsload import tls_group
 from smtpraft.tools.bench.cluster import metric
@@ -129,7 +129,7 @@ def _run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
     load_servers = Receiver(
         keys.certificate, partial(internet.listen, [load.relay] if load.relay else set(domains), arguments.tls)
     )
-    system = _system(arguments, plan.directory / "system", keys, load.relay)
+    system = _system(arguments, plan.directory / "system", keys, load)
     system.users = USERS
     machines = Machines(system, plan.progress)
     if arguments.group:
@@ -156,11 +156,15 @@ def _run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
         plan.figures.add(quantity, value)
 
 
-def _system(arguments: argparse.Namespace, directory: Path, keys: network.Keys, relay: Domain | None) -> MailSystem:
+def _system(arguments: argparse.Namespace, directory: Path, keys: network.Keys, load: Load) -> MailSystem:
+    relay = load.relay
     if arguments.program is None:
         return PostfixWithHelpers(directory, keys, Filters.NONE, f"relayhost = [{relay.address}]\n" if relay else "")
     nodes = partial(Nodes, workers=arguments.workers, filters=Filters.NONE, tls_group=tls_group(), pauses=False)
-    return nodes("smtpraft", arguments.program, directory, keys, 0, more=with_relay(relay.address) if relay else None)
+    routes = with_relay(relay.address) if relay else None
+    if load.program:
+        routes = with_program(load.program.name, load.program.address)
+    return nodes("smtpraft", arguments.program, directory, keys, 0, more=routes)
 
 
 def _counters(system: MailSystem) -> Measured:

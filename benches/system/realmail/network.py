@@ -1,6 +1,6 @@
 """The world of the real-mail suite: its loopback addresses and names, its name server, and its keys.
 
-It needs namespaces of its own: it uses the ports 24, 25, 53 and 587, and mounts a file over /etc/resolv.conf.
+It needs namespaces of its own: it uses the ports 24, 25, 53, 80 and 587, and mounts a file over /etc/resolv.conf.
 """
 
 from __future__ import annotations
@@ -30,12 +30,14 @@ MAIL_STORE: Final = "127.0.2.1"
 SMART_HOST: Final = "127.0.2.2"
 PROVIDER: Final = "127.0.2.3"
 """A smart host with TLS that takes mail only from `PROVIDER_ACCOUNT`."""
-LMTP_PORT, SMTP_PORT, SUBMISSION_PORT = 24, 25, 587
+PROGRAM: Final = "127.0.2.4"
+LMTP_PORT, SMTP_PORT, HTTP_PORT, SUBMISSION_PORT = 24, 25, 80, 587
 
 LOCAL_DOMAIN: Final = "example.org"
 SENDER_DOMAIN: Final = "example.net"  # the resolver in opendkim asks nobody about names in `test`
 RELAYED_DOMAIN: Final = "relayed.test"
 PROVIDER_DOMAIN: Final = "behind-provider.test"
+PROGRAM_DOMAIN: Final = "program.test"
 PROVIDER_ACCOUNT: Final = "me@provider.test"  # no system has a DKIM key for it
 USER: Final = f"ann@{LOCAL_DOMAIN}"
 PASSWORD: Final = "only for the benchmark"

@@ -1,4 +1,4 @@
-"""The servers that real mail is delivered to: the mail store, the smart hosts and every domain's mail server.
+"""The servers that real mail is delivered to: the mail store, the smart hosts, a program and all domains' servers.
 
 They run in one process of their own, store nothing, and note each recipient's arrival. `account` compares these notes
 with what was sent.
@@ -17,7 +17,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
+from urllib.parse import unquote
 
 import uvloop
 
@@ -30,6 +31,8 @@ DELIVERY_TIMEOUT_S: Final = 90.0
 HEAD_BYTES: Final = 4096  # enough for the fields that are added on the way, and our own
 _POLL_S: Final = 0.05
 _NUMBER: Final = re.compile(re.escape(ID_FIELD) + rb"(\d+)@")
+_CONTENT_LENGTH: Final = re.compile(rb"(?im)^Content-Length: *(\d+)")
+_RCPT_TO: Final = re.compile(rb"(?im)^Rcpt-To: *([^\r]*)")
 _MAILBOXES: Final = frozenset(network.MAILBOXES)
 
 
@@ -174,6 +177,38 @@ class SmartHostSession(ReceivingSession):
         return True
 
 
+class ProgramSession(asyncio.Protocol):
+    """An HTTP connection that appends to `arrivals`. It does as little for a message as `ReceivingSession`."""
+
+    def __init__(self, arrivals: list[Arrival]) -> None:
+        self._arrivals = arrivals
+        self._header = b""  # of the request, while that is incomplete
+        self._recipients: list[str] = []  # empty between requests
+        self._head = b""  # of the body
+        self._size_bytes = 0
+        self._left_bytes = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        """A client sends its next request only after the answer, so `data` never has parts of two."""
+        if not self._recipients:
+            self._header, is_complete, data = (self._header + data).partition(b"\r\n\r\n")
+            if not is_complete:
+                return
+            self._size_bytes = self._left_bytes = int(_CONTENT_LENGTH.findall(self._header)[0])
+            self._recipients = [unquote(each) for each in _RCPT_TO.findall(self._header)[0].split(b", ")]
+        self._head += data[: HEAD_BYTES - len(self._head)]
+        self._left_bytes -= len(data)
+        if self._left_bytes == 0:
+            number = _NUMBER.search(self._head)
+            facts = (time.monotonic(), self._size_bytes, b"\nDKIM-Signature:" in self._head, False)
+            self._arrivals += [Arrival(int(number[1]) if number else -1, to, *facts) for to in self._recipients]
+            self._header, self._recipients, self._head = b"", [], b""
+            self._transport.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+
 async def _serve(pipe: Connection, certificate: Path, listen: Listen | None) -> None:
     loop = asyncio.get_running_loop()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -202,7 +237,8 @@ async def _serve(pipe: Connection, certificate: Path, listen: Listen | None) -> 
     if listen is not None:
         await listen(arrivals, context)
     else:
-        sessions: dict[tuple[str, int], Callable[[], ReceivingSession]] = {
+        sessions: dict[tuple[str, int], Callable[[], asyncio.Protocol]] = {
+            (network.PROGRAM, network.HTTP_PORT): partial(ProgramSession, arrivals),
             (network.MAIL_STORE, network.LMTP_PORT): partial(ReceivingSession, arrivals),
             (network.SMART_HOST, network.SMTP_PORT): partial(SmartHostSession, arrivals),
             (network.PROVIDER, network.SMTP_PORT): partial(

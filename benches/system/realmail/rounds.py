@@ -1,7 +1,7 @@
 """Runs the rows of real mail against each system in turn. `suite` starts it as the first process of new namespaces.
 
 Its figures are called `SYSTEM.real.ROW.QUANTITY`. The systems are `smtpraft`, `postfix`, `before`: another build,
-`control`: that build once more, and `rules`: this build with many rules.
+`control`: that build once more, `rules`: this build with many rules, and `copies`: this build with mailbox copies.
 """
 
 from __future__ import annotations
@@ -27,15 +27,20 @@ from benches.system.realmail import network
 from benches.system.realmail.clients import Clients, name_all_mailboxes
 from benches.system.realmail.receiver import Receiver, account
 from benches.system.realmail.systems import (
+    SENDER_CHECKS,
+    TLS_GROUP,
+    WITH_COPIES,
     WITH_RULES,
     MailSystem,
     Nodes,
     PostfixWithHelpers,
-    has_tls_group,
+    knows,
+    with_program,
     with_provider,
 )
 from benches.system.realmail.workloads import (
     KEYED,
+    POSTED,
     WORKLOADS,
     Filters,
     Letter,
@@ -64,6 +69,8 @@ WITH_WORKERS: Final = {
 """The rows whose nodes have SMTP workers, each with its workload and the number of workers on a node."""
 ROWS: Final = ("idle", "sendmail", *WORKLOADS, "keyed", *WITH_WORKERS)
 """In the order in which they run."""
+PROGRAM_ROW: Final = "program"
+"""Not one of `ROWS`, because neither Postfix nor an older build can run it."""
 IDLE_S: Final = 10.0
 SETTLE_S: Final = 6.0  # a node is idle only some seconds after its last entry or pause
 SENDMAIL_CALLS: Final = 15
@@ -81,6 +88,7 @@ class Rounds:
         self._run = runner.run
         self._receiver = receiver
         self._numbers = range(0)
+        self._copies_count = 0  # that the system `WITH_COPIES` must have
 
     def prepare(self, systems: Sequence[MailSystem]) -> None:
         """Have the systems look up all mailboxes."""
@@ -159,6 +167,10 @@ class Rounds:
         arrivals = self._receiver.take()
         is_signed = verified or workload.path is MailPath.OUTBOUND
         account(sent, arrivals, signed=is_signed, encrypted=workload.tls_out, verified=verified)
+        if system.name == WITH_COPIES:
+            assert isinstance(system, Nodes)
+            self._copies_count += len(arrivals)
+            system.check_copies(self._copies_count)
         took_s = max(arrival.at for arrival in arrivals) - timings.began_at
         waits_s = sorted(timings.waits_s)
         transits_s = sorted(arrival.at - timings.written_at[arrival.number] for arrival in arrivals)
@@ -219,18 +231,20 @@ def set_up(plan: BenchPlan) -> Iterator[tuple[Rounds, network.Keys]]:
 
 
 def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, with_postfix: bool) -> None:
-    """Measure `rows` with a cluster for each of `programs`, and with Postfix. Only this build runs the filter rows."""
+    """Measure `rows` with a cluster for each of `programs`, and with Postfix."""
     plan.figures.facts["TLS group"] = preferred = tls_group()
-    if not all(map(has_tls_group, set(programs.values()))):
+    if not all(knows(program, TLS_GROUP, "P-256") for program in set(programs.values())):
         plan.figures.warnings.append("a build lacks delivery.tls_group, so all nodes follow the system's TLS groups")
         preferred = ""
     with set_up(plan) as (rounds, keys):
         for group, ((workers, filters), in_group) in enumerate(itertools.groupby(rows, _setup_of)):
             chosen, place = list(in_group), plan.directory / str(group)
             place.mkdir()
-            builds = programs if filters is Filters.NONE else {"smtpraft": programs["smtpraft"]}
+            builds = _builds_for(filters, programs)
             nodes = partial(Nodes, workers=workers, filters=filters, tls_group=preferred, pauses=len(builds) > 1)
             more = with_provider(place) if "keyed" in chosen else {}
+            if PROGRAM_ROW in chosen:
+                more = with_program(network.PROGRAM_DOMAIN, network.PROGRAM)
             clusters = [
                 nodes(name, program, place / name, keys, number, more=more)
                 for number, (name, program) in enumerate(builds.items())
@@ -247,10 +261,21 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
                 system.end()
 
 
+def _builds_for(filters: Filters, programs: dict[str, Path]) -> dict[str, Path]:
+    """Return the builds that run the rows with `filters`. The row `rspamd` mostly measures rspamd, so one is enough."""
+    if filters is Filters.RSPAMD:
+        return {"smtpraft": programs["smtpraft"]}
+    if filters is Filters.SENDER_CHECKS:
+        return {name: program for name, program in programs.items() if knows(program, SENDER_CHECKS, "true")}
+    return programs
+
+
 def _workloads_of(row: str) -> dict[str, Workload]:
     """Return the workloads of a row, by the name that their figures get."""
     if row == "keyed":
         return KEYED
+    if row == PROGRAM_ROW:
+        return POSTED
     return {row: WORKLOADS[WITH_WORKERS[row][0] if row in WITH_WORKERS else row]}
 
 
@@ -287,12 +312,13 @@ def run_inside(parser: argparse.ArgumentParser, run: Callable[[BenchPlan, argpar
 def main() -> int:
     """Measure the rows that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("rows", nargs="+", choices=ROWS)
+    parser.add_argument("rows", nargs="+", choices=(*ROWS, PROGRAM_ROW))
     parser.add_argument("--program", type=Path, default=THIS_BUILD)
     parser.add_argument("--against", type=Path)
     parser.add_argument("--control", type=Path)
     parser.add_argument("--without-postfix", action="store_true")
     parser.add_argument("--with-rules", action="store_true")
+    parser.add_argument("--with-copies", action="store_true")
 
     def run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
         programs = {"smtpraft": arguments.program}
@@ -302,6 +328,8 @@ def main() -> int:
             programs["control"] = arguments.control
         if arguments.with_rules:
             programs[WITH_RULES] = arguments.program
+        if arguments.with_copies:
+            programs[WITH_COPIES] = arguments.program
         measure(plan, arguments.rows, programs, with_postfix=not arguments.without_postfix)
 
     return run_inside(parser, run)

@@ -13,7 +13,7 @@ from typing import Final
 
 from benches.system import postfix
 from benches.system.realmail import model, rounds, slowdown
-from benches.system.realmail.systems import WITH_RULES
+from benches.system.realmail.systems import WITH_COPIES, WITH_RULES
 from benches.system.realmail.tables import MODEL_CPU
 from smtpraft.tools.bench import figures as kept
 from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
@@ -84,6 +84,36 @@ def measure_rules(plan: BenchPlan) -> None:
     for row in rows:
         for system, side in ((WITH_RULES, "with"), ("smtpraft", "without")):
             plan.figures.values[f"rules.{row}.{side}.cpu_us"] = found.values[f"{system}.real.{row}.cpu_us"]
+
+
+def measure_copies(plan: BenchPlan) -> None:
+    """Measure `sender-checks` with and without mailbox copies. The figures are `copies.with` and `copies.without`.
+
+    Raises:
+        BenchFailed: as `measure`, or a delivery has no copy.
+    """
+    if reason := why_not():
+        plan.figures.reasons["copies."] = reason
+        return
+    found = run_isolated(plan, rounds, "sender-checks", "--with-copies", "--without-postfix")
+    plan.figures.warnings += dict.fromkeys(found.warnings)
+    for system, side in ((WITH_COPIES, "with"), ("smtpraft", "without")):
+        for quantity in ("rate", "cpu_us"):
+            plan.figures.values[f"copies.{side}.{quantity}"] = found.values[f"{system}.real.sender-checks.{quantity}"]
+
+
+def measure_program(plan: BenchPlan) -> None:
+    """Measure the mail of `relay` to an SMTP server and to a program. The rows are `to-smtp` and `to-http`.
+
+    Raises:
+        BenchFailed: as `measure`.
+    """
+    if reason := why_not():
+        plan.figures.reasons["smtpraft.real.to-"] = reason
+        return
+    found = run_isolated(plan, rounds, rounds.PROGRAM_ROW, "--without-postfix")
+    plan.figures.values |= found.values
+    plan.figures.warnings += dict.fromkeys(found.warnings)
 
 
 def measure_model(plan: BenchPlan, *options: str) -> None:

@@ -35,6 +35,7 @@ from benches.system.realmail.network import (
 )
 from benches.system.realmail.workloads import Filters
 from benches.system.smtptools import wait_listening
+from smtpraft.delivery.copies.files import FOLDER, MailboxCopy, read_copies
 from smtpraft.tools.bench.cluster import DISCARD_DOMAIN
 from smtpraft.tools.bench.processes import tree_seconds
 from smtpraft.tools.bench.suite import BenchFailed
@@ -42,10 +43,14 @@ from smtpraft.tools.demo.nodes import DemoNode
 
 WITH_RULES: Final = "rules"
 """The name of the nodes that get the table and the list of the module `rules`."""
+WITH_COPIES: Final = "copies"
+"""The name of the nodes that keep copies of the mail for the mailboxes."""
+TLS_GROUP: Final = "SMTPRAFT_DELIVERY__TLS_GROUP"
+SENDER_CHECKS: Final = "SMTPRAFT_SMTP__SENDER_CHECKS"
 RSPAMD_PORT: Final = 11332
 RSPAMD_WORKERS: Final = 2
 
-_TLS_GROUP: Final = "SMTPRAFT_DELIVERY__TLS_GROUP"
+_COPIES_WRITTEN_S: Final = 30.0
 _NODE: Final = f"""\
 [node]
 id = "{{node.id}}"
@@ -233,13 +238,15 @@ class Nodes(Build):
         self._keys = keys
         environ = {**_with_routes(_ROUTES), "SMTPRAFT_SMTP__WORKERS": str(workers), **(more or {})}
         if tls_group:
-            environ[_TLS_GROUP] = tls_group
+            environ[TLS_GROUP] = tls_group
         self._rspamd_directory = directory / "rspamd" if filters is Filters.RSPAMD else None
         self._helpers: list[subprocess.Popen[bytes]] = []
         if filters is Filters.RSPAMD:
             environ["SMTPRAFT_SMTP__MILTERS"] = f"{self.hosts[0]}:{RSPAMD_PORT}"
         if filters is Filters.SENDER_CHECKS:
-            environ["SMTPRAFT_SMTP__SENDER_CHECKS"] = "true"
+            environ[SENDER_CHECKS] = "true"
+        if name == WITH_COPIES:
+            environ["SMTPRAFT_DELIVERY__MAILBOX_COPIES_S"] = "1d"
         super().__init__(name, program, directory, SMTP_PORT, environ, pauses=pauses)
 
     def _settings(self, node: DemoNode, secret: Path, sink_port: int) -> str:
@@ -277,6 +284,18 @@ class Nodes(Build):
             network.call(self._program, "reload", "--endpoints", f"{LOCALHOST}:{node.admin_port}")
         if [status["term"] for status in self.status()] != terms:
             raise BenchFailed("loading the list and the rules caused an election")
+
+    def check_copies(self, expected_count: int) -> None:
+        """Wait until the nodes' disks have so many sound copies.
+
+        Raises:
+            BenchFailed: they have another number.
+        """
+        deadline = time.monotonic() + _COPIES_WRITTEN_S
+        while (count := sum(map(_copies_count, self.nodes))) != expected_count:
+            if time.monotonic() > deadline:
+                raise BenchFailed(f"the nodes have {count} copies of {expected_count} deliveries")
+            time.sleep(0.5)
 
     def machines(self) -> list[list[int]]:
         return [[node.process.pid] for node in self.nodes if node.process]
@@ -375,6 +394,11 @@ def with_relay(host: str) -> dict[str, str]:
     return _with_routes(_ROUTES | {"*": f"smtp://{host}"})
 
 
+def with_program(domain: str, host: str) -> dict[str, str]:
+    """Return the environment of nodes that also post the mail for `domain` to a program at `host`."""
+    return _with_routes({domain: f"http://{host}/mail"} | _ROUTES)
+
+
 def _with_routes(routes: Mapping[str, str]) -> dict[str, str]:
     return {"SMTPRAFT_DELIVERY__ROUTES": ",".join(f"{domain}={to}" for domain, to in routes.items())}
 
@@ -392,11 +416,15 @@ def with_provider(directory: Path) -> dict[str, str]:
     return {"SMTPRAFT_DELIVERY__ROUTES": f"[{', '.join([provider, *others])}]"}
 
 
-def has_tls_group(program: Path) -> bool:
-    """True if the `smtpraft` executable `program` knows `delivery.tls_group`. Releases up to 0.3.0 do not."""
-    environ = os.environ | {_TLS_GROUP: "P-256"}
+def knows(program: Path, variable: str, value: str) -> bool:
+    """True if the `smtpraft` executable `program` has the setting of this environment variable."""
+    environ = os.environ | {variable: value}
     done = subprocess.run([program, "config", "check"], env=environ, capture_output=True, text=True, check=False)
-    return f"{_TLS_GROUP}: unknown setting" not in done.stderr
+    return f"{variable}: unknown setting" not in done.stderr
+
+
+def _copies_count(node: DemoNode) -> int:
+    return sum(isinstance(each, MailboxCopy) for each in read_copies(node.directory / "data" / FOLDER))
 
 
 def _start_rspamd(directory: Path, host: str) -> subprocess.Popen[bytes]:

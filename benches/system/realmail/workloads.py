@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from benches.system.realmail.network import (
     CLEAR_DOMAINS,
     MAILBOXES,
+    PROGRAM_DOMAIN,
     PROVIDER_DOMAIN,
     RELAYED_DOMAIN,
     SENDER_DOMAIN,
@@ -103,6 +104,8 @@ KEYED: Final = {
     "key-send-as": replace(_KEY, relayed_domain=PROVIDER_DOMAIN, tls_out=True),
 }
 """The workloads of the row `keyed`. They are compared with the first, so each round runs them all."""
+POSTED: Final = {"to-smtp": _RELAY, "to-http": replace(_RELAY, relayed_domain=PROGRAM_DOMAIN)}
+"""The workloads of the suite `program`: `relay`, and the same mail for a route to a program."""
 
 
 class Letter(NamedTuple):

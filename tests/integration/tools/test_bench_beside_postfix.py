@@ -43,3 +43,14 @@ def test_a_large_message_and_notes_arrive_through_the_relay_of_both_systems() ->
 def test_all_keyed_mail_arrives_through_both_systems() -> None:
     tables = trial("benches.system", "--only=real.keyed")
     assert all(f"`{row}`: " in tables for row in KEYED)
+
+
+def test_all_mail_reaches_the_program_and_each_delivery_to_the_store_has_its_copy() -> None:
+    tables = trial("benches.system", "--only=program,copies")
+    assert "to-http: messages/s to a program" in tables
+    assert "CPU with mailbox copies" in tables
+
+
+def test_a_large_message_reaches_the_slow_program() -> None:
+    tables = trial("benches.system.mixed", "--loads=program", "--scale=0.03", "--systems=smtpraft,postfix")
+    assert re.search(r"^program +smtpraft +[\d.]+ s ", tables, re.MULTILINE)

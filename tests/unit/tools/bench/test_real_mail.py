@@ -15,10 +15,10 @@ import pytest
 from benches.system.builds import THIS_BUILD
 from benches.system.launcher import sendmail_of
 from benches.system.realmail import network, tables
-from benches.system.realmail.receiver import Arrival, ReceivingSession, SmartHostSession, account
+from benches.system.realmail.receiver import Arrival, ProgramSession, ReceivingSession, SmartHostSession, account
 from benches.system.realmail.rounds import ROWS, WITH_WORKERS
 from benches.system.realmail.slowdown import SlowClock, own_group, slow_machines
-from benches.system.realmail.workloads import KEYED, SIZES_COUNT, WORKLOADS, letters
+from benches.system.realmail.workloads import KEYED, POSTED, SIZES_COUNT, WORKLOADS, letters
 from smtpraft.tools.bench.figures import Figures
 from smtpraft.tools.bench.suite import BenchFailed
 from smtpraft.tools.bench.targets import rows
@@ -73,6 +73,23 @@ def test_the_mail_store_notes_each_arrival_however_the_bytes_come(piece_bytes: i
     assert [line[:3] for line in wire.written.splitlines()[-5:]] == [b"250", b"550", b"354", b"250", b"250"]
 
 
+@pytest.mark.parametrize("piece_bytes", [1, 7, 100_000])
+def test_the_program_notes_each_arrival_at_its_last_byte(piece_bytes: int) -> None:
+    (letter,) = letters(POSTED["to-http"], range(41, 42))
+    body = letter.header + letter.body[:5000]
+    request = b"POST /mail HTTP/1.1\r\nContent-Length: %d\r\nRcpt-To: a%%2Cb@x, c@x\r\n\r\n%s" % (len(body), body[:-1])
+    arrivals: list[Arrival] = []
+    wire, session = Wire(), ProgramSession(arrivals)
+    session.connection_made(cast(asyncio.Transport, wire))
+    for count in range(2):
+        for start in range(0, len(request), piece_bytes):
+            session.data_received(request[start : start + piece_bytes])
+        assert wire.written.count(b" 204 ") == count
+        session.data_received(body[-1:])
+    expected = [Arrival(41, each, 0, len(body), False, False) for each in ("a,b@x", "c@x")]
+    assert [arrival._replace(at=0) for arrival in arrivals] == expected * 2
+
+
 def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
     sent = letters(WORKLOADS["submission"], range(10))
     first, *others = [
@@ -96,7 +113,7 @@ def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
 def test_every_row_has_a_target() -> None:
     """`large` and the rows with workers only compare builds."""
     named = {name.split(".")[2] for row in rows() for name in (row.figure, *row.over) if "smtpraft.real." in name}
-    assert named == {*ROWS, *KEYED} - {"keyed", "large", *WITH_WORKERS}
+    assert named == {*ROWS, *KEYED, *POSTED} - {"keyed", "large", *WITH_WORKERS}
 
 
 def test_keyed_mail_differs_from_its_baseline_by_a_key_that_never_recurs() -> None:
