@@ -1,6 +1,7 @@
 """Decides which changes of the document only a node's Unix socket may make.
 
 The admin token may read and redirect mail. It must not reach a secret, nor a file, a Unix socket or code on a machine.
+Nor may it have the nodes post mail to a URL: that could be any API that they reach, also on loopback.
 Ask here before anything is prepared from a new text: preparing it loads its handlers, also in a dry run.
 
 Both lists name what is allowed, so a new setting or a new field of a route needs the socket until it is classified.
@@ -13,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from smtpraft.config import SETTINGS, Config, RouteSettings
+from smtpraft.control.program_routes import is_program_url, program_routes
 
 ROUTES: Final = "delivery.routes"
 TOKEN_SETTINGS: Final = frozenset(
@@ -66,6 +68,8 @@ def needs_socket(before: Config, after: Config) -> list[str]:
 def _route_reasons(before: Sequence[RouteSettings], after: Sequence[RouteSettings]) -> Iterator[str]:
     if _with_login(before) != _with_login(after):
         yield "a route that names a secret is added, changed, moved or removed"
+    if program_routes(before) != program_routes(after):
+        yield "a route to a program is added, changed, moved or removed"
     # A further domain may use a store that the document has already.
     if changed := _paths(before) ^ _paths(after):
         yield f"{min(changed)[:200]!r} is a path on the nodes"
@@ -78,4 +82,4 @@ def _with_login(routes: Sequence[RouteSettings]) -> list[RouteSettings]:
 
 
 def _paths(routes: Sequence[RouteSettings]) -> set[str]:
-    return {url for route in routes for url in route.urls if not _NETWORK_URL.match(url)}
+    return {url for route in routes for url in route.urls if not (_NETWORK_URL.match(url) or is_program_url(url))}

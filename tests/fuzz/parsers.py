@@ -31,6 +31,7 @@ from smtpraft.delivery.attempt import Reply, answer_of
 from smtpraft.delivery.content import asciiheader, author, header, lines
 from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.delivery.content.text import suits_all
+from smtpraft.delivery.http.answers import ANSWER_BYTES_MAX, AnswerParser
 from smtpraft.delivery.internet.mtasts_policy import BadPolicy, parse_policy, policy_id
 from smtpraft.delivery.smtp.channel import MalformedReply, ReplyParser
 from smtpraft.delivery.smtp.session import Extensions
@@ -312,6 +313,12 @@ def _replies(segments: Sequence[bytes]) -> None:
             answer_of(reply, "DATA")
 
 
+def _program_answers(segments: Sequence[bytes]) -> None:
+    parser = AnswerParser()
+    for segment in segments:
+        parser.feed(segment)
+
+
 def _record(kind: str, data: bytes, owner: bytes = b"\xc0\x0c") -> bytes:
     """Return a resource record, and a separator by which `_dns_answer` counts them."""
     return owner + struct.pack(">HHIH", dns.TYPES[kind], 1, 60, len(data)) + data + b"|"
@@ -506,6 +513,14 @@ PARSERS: Final[dict[str, Parser]] = {
         60_000,
         _each("…250 a\r\n", "250-a\r\n250 …\r\n"),
         (b"250-" + NUMBER + b"\r\n", *_each("250-\r\n", "250 a\r\n", "250-AUTH ", "a ", " ", "\r", "ü", "5.")),
+        (MalformedReply,),
+        _segments,
+    ),
+    "program's answer": Parser(
+        _program_answers,
+        ANSWER_BYTES_MAX,
+        _each("HTTP/1.1 200 OK\r\n…\r\n\r\n", "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n…"),
+        _each("Content-Length: 1\r\n", "Connection", "HTTP/1.1 100 a\r\n\r\n", "1\r\na\r\n", "0\r\n", " ", "\r", "\n"),
         (MalformedReply,),
         _segments,
     ),

@@ -28,7 +28,7 @@ _WILDCARDS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 -- recognized
 
 
 class ServerOutage(Struct):
-    """A mail store or relay that is down. `waiting` is 0 if only the lookup of a recipient has failed."""
+    """A mail store, program or relay that is down. `waiting` is 0 if only the lookup of a recipient has failed."""
 
     kind: Literal["store", "relay"]
     name: str

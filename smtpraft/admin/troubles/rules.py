@@ -26,6 +26,7 @@ from smtpraft.admin.troubles.summary import MailSummaryView, span, summarize
 from smtpraft.admin.views import DifferenceView, choices, doc
 from smtpraft.cluster.base.repairs import REQUESTED
 from smtpraft.cluster.network.stall_frames import Cause, is_stall
+from smtpraft.control.program_routes import is_program_url
 from smtpraft.protocols.mail.oauth_advice import USE_OAUTH, asks_for_oauth
 from smtpraft.runtime.service_manager import manager
 from smtpraft.types import NodeId, node_order
@@ -89,6 +90,11 @@ _REFUSALS: Final = {
         "reach the mail store",
         "Its reply says why. Check its log, and its list of mailboxes.",
     ),
+    "program": (
+        "The program refuses",
+        "reach the program",
+        "The HTTP status says why. Check the route's URL, and the logs of the program and of its web server.",
+    ),
     "relay": (
         "The relay refuses",
         "leave by the relay",
@@ -100,7 +106,8 @@ _REFUSALS: Final = {
         "The replies say why. Check `smtpraft dns`, the block lists, and that the nodes reach DNS and port 25.",
     ),
 }
-"""Who refuses, what mail fails to do, and the remedy, by `RefusingRoute.kind`."""
+"""Who refuses, what mail fails to do, and the remedy, by `_server_kind`."""
+_NOUNS: Final = {"store": "mail store", "program": "program", "relay": "relay"}
 _SEND_AS: Final = "set `send_as` on its route to the address that it allows"
 _RELEASE: Final = "`smtpraft queue release --state kept`"
 _MORE_CPU: Final = "Find what takes its machine's processors, or raise its CPU quota."
@@ -356,7 +363,7 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
         for outage in condition.outages:
             servers.setdefault((outage.kind, outage.name, outage.cause), {})[node] = outage
     for (kind, name, cause), seen in servers.items():
-        what = "mail store" if kind == "store" else "relay"
+        what = _NOUNS[_server_kind(kind, name)]
         state, remedy = _OUTAGES.get(cause) or unreached.advice([outage.reason for outage in seen.values()])
         if cause == "login" and any(asks_for_oauth(outage.reason) for outage in seen.values()):
             remedy = f"No other password will help, so {USE_OAUTH}."
@@ -384,7 +391,7 @@ def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
             continue  # `_outages` says why
         found = list(seen.values())
         is_waiting = any(route.waiting for route in found)
-        remedy = _route_remedy(kind, found)
+        remedy = _route_remedy(_server_kind(kind, name), found)
         if is_waiting:
             remedy += " The mail that waits is retried by itself, or at once after `smtpraft queue flush`."
         if facts.losses.kept.messages:
@@ -392,11 +399,16 @@ def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
         yield TroubleView(
             "refusals",
             _CRITICAL if any(route.stops_own_mail for route in found) else _WARNING,
-            ": ".join(filter(None, (_route_title(kind, found), _route_counts(found)))),
+            ": ".join(filter(None, (_route_title(_server_kind(kind, name), found), _route_counts(found)))),
             _reasons(name, {node: route.reason for node, route in seen.items()}),
             f"{remedy} This ends when the route is changed or takes most mail again; failures count for up to a day.",
             [_RETRY] if is_waiting else [],
         )
+
+
+def _server_kind(kind: str, name: str) -> str:
+    """Return `program` for a program, or else `kind`. Nodes report a program as a `store`, so that alerts cover it."""
+    return "program" if is_program_url(name) else kind
 
 
 def _route_title(kind: str, found: Sequence[RefusingRoute]) -> str:

@@ -13,6 +13,7 @@ from smtpraft.admin.token import read_token
 from smtpraft.cli.settings.effective import InEffect, in_effect
 from smtpraft.cluster.network.secret import read_secret
 from smtpraft.config import Config, ConfigError
+from smtpraft.control.program_routes import check_level
 from smtpraft.node import hold_level
 from smtpraft.node.preflight import source_problems
 from smtpraft.node.settings.loading import Loaded, examine
@@ -62,7 +63,7 @@ def review(path: str | None, connect: Callable[[], ApiClient] | None = None) -> 
         lambda: found.warnings.extend(read_keys(config.dkim.keys)[1]),
         lambda: found.certificate_doubts.extend(_certificate_doubts(config)),
         lambda: found.problems.extend(_acme_file_problems(config)),
-        lambda: found.warnings.extend(_hold_warnings(config.node.data_dir)),
+        lambda: found.warnings.extend(_hold_warnings(settings)),
     )
     for step in steps:
         try:
@@ -78,12 +79,16 @@ def review(path: str | None, connect: Callable[[], ApiClient] | None = None) -> 
     return found
 
 
-def _hold_warnings(data_dir: str) -> list[str]:
+def _hold_warnings(settings: InEffect) -> list[str]:
     """Name the hold on the level, if there is one. Raises ConfigError if it would stop the node's start."""
+    config = settings.loaded.config
+    data_dir = config.node.data_dir
     if (hold := hold_level.read(data_dir)) is None:
         return []
     if not owner_may_read(data_dir, path := hold_level.path_in(data_dir)):
         raise ConfigError(f"{path} cannot be read by the node's user; run `chmod 644 {path}`")
+    if not settings.is_adopted:
+        check_level(config.delivery.routes, hold)
     return [hold_level.warning(data_dir, hold)]
 
 

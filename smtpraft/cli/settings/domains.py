@@ -48,7 +48,10 @@ def add(client: ApiClient, arguments: Namespace) -> int:
     elif any(record.state is not RecordState.RIGHT for record in records):
         print(f"- Publish these records before users send as the domain. `smtpraft dns {name}` checks them.")
     logins = " in Dovecot." if result.get("at_dovecot") else f": smtpraft user add NAME@{name}"
-    print(f"- Create its mailboxes in the mail store, and its logins{logins}")
+    if result["destination"].startswith(("http://", "https://")):
+        print("- The program gets the mail for every address of the domain. Refuse the unused addresses with a rule.")
+    else:
+        print(f"- Create its mailboxes in the mail store, and its logins{logins}")
     return Exit.OK
 
 

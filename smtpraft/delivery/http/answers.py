@@ -7,19 +7,20 @@ from __future__ import annotations
 
 import enum
 import re
+from http import HTTPStatus
 from typing import Final
 
 from smtpraft.delivery.attempt import END_OF_DATA, DeliveryStatus, FailureScope, RecipientResult, Reply
 from smtpraft.delivery.smtp.channel import MalformedReply, ReplyParser
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 
-ANSWERED: Final = "the program answered HTTP"
 LOGIN_REFUSED: Final = 401
 MESSAGE_REFUSED: Final = 406
 UNAVAILABLE: Final = (429, 502, 503, 504)
 ANSWER_BYTES_MAX: Final = 64 * 1024
 """A longer header is an error. A longer body is not read: the connection is closed instead."""
 
+_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}  # the judge tells replies apart by words
 _WITHOUT_BODY: Final = (204, 304)  # RFC 9112 §6.3
 _END_OF_HEADER: Final = re.compile(rb"\n\r?\n")
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.([01]) ([1-9][0-9][0-9])[ \r\n]")
@@ -33,7 +34,7 @@ def result_of(status: int) -> RecipientResult:
 
     The result has an SMTP code, because the judge reads 4yz as temporary and 5yz as permanent. HTTP means the opposite.
     """
-    text = f"{ANSWERED} {status}"
+    text = f"the program answered HTTP {status} {_PHRASES.get(status, '')}".rstrip()
     if 200 <= status < 300:
         return RecipientResult(DeliveryStatus.DELIVERED, 250, "2.0.0", text, END_OF_DATA)
     if status == MESSAGE_REFUSED:

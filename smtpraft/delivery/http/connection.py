@@ -35,6 +35,7 @@ from smtpraft.delivery.texts.pieces import pieces_of
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.requirements import TlsRequirements
 
+NEEDS_TLS: Final = "the route needs https://"
 IDLE_TOO_LONG: Final = 408  # some servers say this as they close an idle connection
 
 
@@ -63,7 +64,7 @@ class ProgramConnector:
             DestinationFailed: the connection or TLS failed, or there is no password that may be sent.
         """
         if login is not None and not requirements.implicit and is_public_address(server.host):
-            text = f"cannot log in: {server.host} is a public address, so the route needs https://"
+            text = f"cannot log in: {server.host} is a public address, so {NEEDS_TLS}"
             raise DestinationFailed(deferred(REFUSED_STATUS, text, AUTH))
         password = await password_of(login)
         try:
@@ -110,6 +111,7 @@ class HttpConnection(SmtpConnection):
             Abandoned, TextUnavailable, and all that `Form.rest` raises: the last byte was not written.
         """
         self.messages += 1
+        self.expect(self.timeouts.block_s)  # `abort_if_silent` counts from here
         try:
             last = await self._all_but_end(mail, self.common_lines + message_lines(mail, beginning))
             is_complete = last is not None and await self._complete_request(last, mail)

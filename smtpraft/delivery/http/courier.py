@@ -13,6 +13,7 @@ from smtpraft.delivery.http.request import next_group
 from smtpraft.delivery.smtp.attempt_text import AttemptText
 from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.pipeline import Attempt
+from smtpraft.delivery.texts.stored import SHORT_BYTES_MAX
 from smtpraft.spool.types import Recipient
 
 
@@ -24,6 +25,8 @@ class HttpCourier(SmtpCourier):
     ) -> None:
         """Move recipients from `pending` to `answered`, a group at a time. A broken request ends the attempt."""
         info = job.item.info
+        if info.size_bytes <= SHORT_BYTES_MAX:
+            text.content = self._source.body_in_memory(info) or ()  # the same bytes as a read, at far less cost
         refusals = [(each, _refusal(info.sender_for(each), each.address)) for each in pending]
         answered += [(recipient, refusal) for recipient, refusal in refusals if refusal is not None]
         pending[:] = [recipient for recipient, refusal in refusals if refusal is None]

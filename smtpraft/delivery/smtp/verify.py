@@ -116,7 +116,7 @@ class Mailboxes:
             server.connections_max = self._connections_max(destination)
 
     def route_kind(self, domain: str) -> str:
-        """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `mx`, `discard`, or "" if it has no route.
+        """Return the kind of a domain's route: `lmtp`, `maildir`, `http`, `smtp`, `mx`, `discard`, or "" for none.
 
         An SMTP route for `*` is a `relay`: its server is not known to be responsible for this domain.
         """

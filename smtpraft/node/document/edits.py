@@ -75,7 +75,7 @@ def without_items(text: str, name: str, words: Sequence[str]) -> str:
 
 
 def parse_store(text: str) -> str:
-    """Return the URL of a mail store. `HOST` and `HOST:PORT` mean LMTP."""
+    """Return the URL of a mail store or a program. `HOST` and `HOST:PORT` mean LMTP."""
     url = text.strip()
     if re.fullmatch(r"([\w.-]+|\[[0-9A-Fa-f:.]+])(:\d+)?", url):
         url = f"lmtp://{url}"
@@ -196,7 +196,7 @@ class _RouteTable:
         if not self._routes or (now is not None and now.domain != "*"):
             return None
         used = [route for route in map(self._of, others) if route is not None]
-        if not used and now is not None and now.urls[0].lower().startswith(("lmtp", "maildir")):
+        if not used and now is not None and now.urls[0].lower().startswith(("lmtp", "maildir", "http")):
             return None
         stores = {repr(replace(route, domain="", to=route.urls)): route for route in used}
         if len(stores) != 1:

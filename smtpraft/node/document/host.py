@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config
 from smtpraft.delivery.smtp.login import read_password
 from smtpraft.node.settings.loading import Loaded
@@ -32,3 +33,5 @@ class DocumentHost:
     """Loads the filters without giving them mail. Returns warnings, or raises ConfigError."""
     on_revision: Callable[[Revision], None] = lambda revision: None
     """Called when the running node learns of a new revision."""
+    level: Callable[[], int] = lambda: LEVEL
+    """Returns the level that the node's file may rely on: the cluster's, or the one that this node holds if lower."""

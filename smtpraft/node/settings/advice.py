@@ -211,7 +211,7 @@ def _routes(config: Config) -> Iterator[str]:
         local = {canonical_domain(domain) for domain in smtp.local_domains}
         for route in delivery.routes:
             if (
-                route.urls[0].startswith(("lmtp", "maildir"))
+                route.urls[0].startswith(("lmtp", "maildir", "http"))
                 and not route.sender
                 and route.domain[:1] not in "*."
                 and canonical_domain(route.domain) not in local

@@ -39,6 +39,7 @@ from smtpraft.config import (
     parse_listener,
     with_service,
 )
+from smtpraft.control.program_routes import check_level
 from smtpraft.delivery.routes import Routes
 from smtpraft.node.settings import advice
 from smtpraft.node.settings.validation import find_problems, find_warnings
@@ -136,7 +137,8 @@ def with_document(
     if replaces is not None and (problem := cost_problem(replaces.smtp.rules, config.smtp.rules)):
         rules = [problem]
     else:
-        rules = [*_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
+        too_early = _errors_of(check_level, config.delivery.routes, level)
+        rules = [*too_early, *_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
     located = [_at_value(_with_source(rule, given.sources), name, text) for rule in rules if not given.blames(rule)]
     if problems := given.problems + located:
         raise ConfigError(*map(given.lines.at_rule, problems))

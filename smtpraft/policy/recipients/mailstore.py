@@ -29,7 +29,7 @@ class MailStore(Protocol):
     """The interface to the local mailboxes, implemented by `delivery.smtp.verify.Mailboxes`."""
 
     def route_kind(self, domain: str) -> str:
-        """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `mx`, `discard`, or "" if it has none.
+        """Return the kind of a domain's route: `lmtp`, `maildir`, `http`, `smtp`, `mx`, `discard`, or "" for none.
 
         An SMTP route for `*` is a `relay`.
         """

@@ -1,6 +1,7 @@
-"""Tries each server that this node sends to: mail stores, relays, and another domain's servers.
+"""Tries each server that this node sends to: mail stores, relays, programs, and another domain's servers.
 
-The sessions are those of delivery, with its TLS rules, logins and source address. They end before DATA.
+The sessions are those of delivery, with its TLS rules, logins and source address. They end before DATA. A program gets
+no request at all, because it would take any POST for mail.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -26,6 +28,7 @@ from smtpraft.delivery.attempt import (
     RecipientResult,
     Undeliverable,
 )
+from smtpraft.delivery.http.connection import NEEDS_TLS, ProgramConnector
 from smtpraft.delivery.internet.mx import plan
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import SMTP_PORT, Destination, RouteKind, Routes
@@ -37,7 +40,7 @@ from smtpraft.delivery.smtp.session import STARTTLS, Server
 from smtpraft.delivery.smtp.source import BIND, SourceAddresses
 from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.requirements import TlsRequirements, Use
+from smtpraft.delivery.tls.requirements import Check, TlsRequirements, Use
 from smtpraft.protocols.dns.resolver import Kind, Resolver
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.protocols.mail.oauth_advice import USE_OAUTH, asks_for_oauth
@@ -71,8 +74,12 @@ async def route_findings(
         trials = (_try_server(config, tls, server, tried, people, mark) for server in destination.servers)
         return of_alternatives(await asyncio.gather(*trials))
 
-    found = await asyncio.gather(*(check(*each) for each in envelopes(config, people, to, passwords).items()))
-    maildirs = [each for each in Routes(config.delivery.routes).destinations if each.transport is RouteKind.MAILDIR]
+    destinations = Routes(config.delivery.routes, secrets=passwords).destinations
+    found = await asyncio.gather(
+        *(check(*each) for each in envelopes(config, people, to, passwords).items()),
+        *(_try_program(tls, each) for each in destinations if each.transport is RouteKind.HTTP),
+    )
+    maildirs = [each for each in destinations if each.transport is RouteKind.MAILDIR]
     return [*(finding for findings in found for finding in findings), *(_maildir(each, unit) for each in maildirs)]
 
 
@@ -130,6 +137,28 @@ async def _try_server(
     if has_failed_tls:
         found.append(warning(f"{about} offers TLS, but that fails and mail goes in clear text; its log says why"))
     return found
+
+
+async def _try_program(tls: TlsClient, program: Destination) -> list[CheckFinding]:
+    if program.login is not None and program.login.secret and not program.login.password:
+        program = replace(program, login=None)  # only root may read the password, and no request would carry it
+    servers = Servers(program, open_session=ProgramConnector(program))
+    try:
+        connection = await servers.connect(hostname="", timeouts=TIMEOUTS, tls=tls)
+    except DestinationFailed as error:
+        remedy = _program_remedy(program, error.answer)
+        return [critical(f"the program {program} takes no mail: {error.answer.text}; {remedy}")]
+    connection.quit()
+    verified = "" if program.requirements.check is Check.NOTHING else ", and its certificate is verified"
+    return [ok(f"the program {program} takes connections{verified}; only a message can try its path and its login")]
+
+
+def _program_remedy(program: Destination, answer: RecipientResult) -> str:
+    if answer.command == STARTTLS and "certificate" not in answer.text:
+        return "turn on TLS there, or write http:// if that port has none"
+    if answer.text.endswith(NEEDS_TLS):
+        return "correct delivery.routes"
+    return _remedy(program, answer)
 
 
 def _remedy(server: Destination, answer: RecipientResult) -> str:

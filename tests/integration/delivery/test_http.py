@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 import socket
 import ssl
 from base64 import b64encode
+from http import HTTPStatus
 
 import pytest
 from msgspec.structs import replace
 
 from smtpraft.config import RouteSettings
+from smtpraft.delivery import laststep
 from smtpraft.delivery.http import connection
+from smtpraft.delivery.smtp.client import SEALED_BYTES_MAX
 from smtpraft.delivery.texts import parts
 from smtpraft.spool.types import Forwarded, RecipientState
 from tests.rig.certificates import Authority, context
@@ -132,7 +136,7 @@ async def test_every_failure_but_406_lets_the_message_wait(rig, status):
         program.answer_in_turn(answer_with(status, f"Location: {program.url}/elsewhere"), 200)
         [recipient] = await tried(rig, rig.queue.accept([A], SHORT))
         assert (recipient.state, len(program.requests)) == (RecipientState.DEFERRED, 1)
-        assert recipient.last_reply[4:] == f"the program answered HTTP {status}"
+        assert recipient.last_reply[4:] == f"the program answered HTTP {status} {HTTPStatus(status).phrase}"
         rig.queue.flush()
         await rig.queue.wait_empty(120)
     assert [each.line for each in program.complete] == ["POST /mail HTTP/1.1"] * 2
@@ -145,7 +149,8 @@ async def test_406_returns_the_message(rig):
         rig.queue.accept([A], SHORT, sender=ANN)
         await rig.queue.wait_empty()
     report = report_of(rig)
-    assert (report["Status"], report["Diagnostic-Code"]) == ("5.1.1", "smtp; 550 the program answered HTTP 406")
+    assert report["Status"] == "5.1.1"
+    assert report["Diagnostic-Code"] == "smtp; 550 the program answered HTTP 406 Not Acceptable"
 
 
 @pytest.mark.parametrize(
@@ -342,6 +347,23 @@ async def test_a_lease_that_is_lost_at_any_check_completes_no_request(rig, eithe
     assert len(program.complete) == 1
     if text is LONG:
         assert min(each.missing_bytes for each in program.requests[:-1]) < len(PART), "one was cut in its last piece"
+
+
+async def test_a_lease_that_is_lost_when_only_the_last_byte_is_left_completes_no_request(rig, either, monkeypatch):
+    write = laststep.write
+
+    def write_all_but_one(transport, fd, data, deadline):
+        rig.node.lease = False
+        return write(transport, fd, data[:-1], math.inf)
+
+    monkeypatch.setattr(laststep, "write", write_all_but_one)
+    async with either as program, rig.deliver(("*", program.url)) as delivery:
+        rig.queue.accept([A], LONG)
+        await asyncio.sleep(30)
+        assert (program.open_connections, delivery.metrics.abandoned, rig.queue.outcomes) == (0, 1, [])
+    (request,) = program.requests
+    # The program can read nothing of a TLS record that lacks a byte.
+    assert request.missing_bytes == (SEALED_BYTES_MAX if program.url.startswith("https") else 1)
 
 
 @pytest.mark.parametrize("event", ["lease lost", "deleted", "held", "no majority"])

@@ -16,6 +16,7 @@ import pytest
 
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, unreached
+from smtpraft.delivery.http.connection import HttpConnection
 from smtpraft.delivery.internet.sites import Sites
 from smtpraft.delivery.reachability.probes import PROBE, Finding, ProbeRequest
 from smtpraft.delivery.reachability.reassignment import CUT_S, REST_S, WATCHED_S
@@ -31,6 +32,7 @@ from tests.rig.long_forms import sizes
 from tests.rig.parts.delivery import A, DeliveryRig
 from tests.rig.parts.fake_queue import ME, OTHER
 from tests.rig.parts.queries import QueryMember, QueryNetwork
+from tests.rig.servers.http_receiver import HttpReceiver
 from tests.rig.servers.smtp_server import HANG, OK, Sink
 from tests.rig.waiting import until
 
@@ -399,3 +401,23 @@ async def test_a_peer_probes_only_what_its_own_settings_allow(three: Three) -> N
         ]
         assert found == [Finding.UNREACHED, Finding.UNABLE, Finding.UNABLE, Finding.UNABLE]
         assert not sink.sessions
+
+
+async def test_mail_for_a_program_leaves_by_a_peer_whose_probe_sends_no_request(
+    three: Three, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_connection = HttpConnection.open
+
+    async def open_unless_cut_off(server: Server, *, hostname: str, **options: Any) -> HttpConnection:
+        if hostname == ME:
+            raise DestinationFailed(unreached(CONNECT_STATUS, "Network is unreachable", "connect"))
+        return await open_connection(server, hostname=hostname, **options)
+
+    monkeypatch.setattr(HttpConnection, "open", open_unless_cut_off)
+    async with HttpReceiver() as program, three.deliver(("*", program.url)):
+        addresses = [f"u{number}@example.org" for number in range(10)]
+        for address in addresses:
+            three.first.accept([address])
+        await until(lambda: len(program.complete) == 10, "all mail", SOON_S)
+    assert sorted(request.fields["Rcpt-To"] for request in program.requests) == addresses
+    assert three.moved == 10

@@ -106,7 +106,10 @@ class HttpReceiver:
 
     async def _serve_request(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int) -> bool:
         """Return True if the connection stays open."""
-        line, *fields = (await reader.readuntil(b"\r\n\r\n")).decode("ascii").split("\r\n")[:-2]
+        if (first := await reader.readexactly(1)) != b"P":  # such as a TLS handshake
+            writer.write(answer_with(400))
+            return False
+        line, *fields = (first + await reader.readuntil(b"\r\n\r\n")).decode("ascii").split("\r\n")[:-2]
         request = PostedRequest(line, dict(each.split(": ", 1) for each in fields), number)
         self.requests.append(request)
         if (early := await self.answer_early(request)) is not None:

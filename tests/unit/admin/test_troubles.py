@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from smtpraft.admin.troubles import condition
-from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, ServerOutage, cut
+from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, RefusingRoute, ServerOutage, cut
 from smtpraft.admin.troubles.losses import LOSS_S, current_losses
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S, ClusterFacts, TroublesView, judge
@@ -185,6 +185,16 @@ def test_a_relay_that_refuses_the_login_is_not_called_down() -> None:
     (trouble,) = judged(conditions={"a": NodeCondition(outages=[outage])}).troubles
     assert trouble.title == "The relay refuses our login: 1 message waits"
     assert "`password_file`" in trouble.remedy
+
+
+def test_a_program_is_called_a_program_and_alerts_as_a_mail_store() -> None:
+    outage = ServerOutage("store", "https://app/mail", "connect to 10.0.0.9:443: Connection refused", 2)
+    route = RefusingRoute("store", "http://other/", "451 the program answered HTTP 404", 0, waiting=5, cause="other")
+    down, failing = judged(conditions={"a": NodeCondition(outages=[outage], hindered=[route])}).troubles
+    assert (down.kind, down.title) == ("store", "The program is down: 2 messages wait")
+    assert down.remedy.startswith("Start or repair the program.")
+    assert failing.title == "Mail does not reach the program: 5 messages wait"
+    assert "the route's URL" in failing.remedy
 
 
 @pytest.mark.parametrize("revision", [0, 7])

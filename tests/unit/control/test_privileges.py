@@ -86,3 +86,20 @@ def test_returning_to_the_default_maildirs_needs_the_socket() -> None:
 @pytest.mark.parametrize("to", [STORE.to, "mx:", "discard:", "lmtp://store.test", ["SMTP://a.test", "smtps://b.test"]])
 def test_the_token_may_route_a_domain_to_the_network_or_to_a_known_store(to: str | list[str]) -> None:
     assert not needs_socket(routed(*BEFORE), routed(RouteSettings("a.test", to), *BEFORE))
+
+
+PROGRAM = RouteSettings("reply.test", "https://app.test/mail")
+
+
+@pytest.mark.parametrize("to", [PROGRAM.to, "HTTP://127.0.0.1:2375/", " ht\ttp://a.test", [PROGRAM.to]])
+def test_a_new_route_to_a_program_needs_the_socket_also_if_its_url_is_in_use(to: str | list[str]) -> None:
+    (reason,) = needs_socket(routed(PROGRAM, *BEFORE), routed(RouteSettings("a.test", to), PROGRAM, *BEFORE))
+    assert "a route to a program" in reason
+
+
+@pytest.mark.parametrize(
+    "change", [{"to": "https://app.test/other"}, {"to": "smtp://app.test"}, {"domain": "a.test"}, {"tls": "unchecked"}]
+)
+def test_every_change_of_a_route_to_a_program_needs_the_socket(change: dict[str, Any]) -> None:
+    assert needs_socket(routed(PROGRAM, *BEFORE), routed(replace(PROGRAM, **change), *BEFORE))
+    assert not needs_socket(routed(PROGRAM, *BEFORE), routed(PROGRAM, RouteSettings("a.test", "mx:"), *BEFORE))

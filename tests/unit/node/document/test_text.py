@@ -91,6 +91,16 @@ def test_a_new_key_of_a_route_waits_for_its_level(line: str) -> None:
     assert route.defer_replies in ([], ["Sorry, not today"])
 
 
+@pytest.mark.parametrize(
+    "text", [ROUTE.format("*", "https://app/"), ROUTE.format("*", "HTTP://app"), 'delivery.routes = ["*=http://app"]']
+)
+def test_a_route_to_a_program_waits_for_its_level(text: str) -> None:
+    (problem,) = problems(text, Feature.HTTP_ROUTES - 1)
+    assert problem.startswith("document:")
+    assert "needs level 8, but a member has the file hold-level" in problem
+    assert with_document(Config(), text, level=Feature.HTTP_ROUTES).delivery.routes
+
+
 def test_only_what_a_node_sets_and_the_document_contradicts_counts_as_ignored(tmp_path: Path) -> None:
     route = ROUTE.format("*", "smtp://relay") + 'user = "u"\n'
     (tmp_path / "file").write_text(f'[smtp]\ngreylist_s = 0\nmax_recipients = 200\n{route}password_file = "/gone"')

@@ -10,10 +10,12 @@ from typing import Any
 
 import pytest
 
+from smtpraft.admin.troubles.findings import CheckFinding
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.setup.checks.envelopes import LMTP_PROBES_MAX, KnownAddresses, envelopes, provider_findings
 from smtpraft.setup.checks.servers import route_findings
 from tests.rig.certificates import Authority, context
+from tests.rig.servers.http_receiver import HttpReceiver
 from tests.rig.servers.smtp_server import DISCONNECT, OK, Rule, Sink
 
 ANN, BOB, CARL = "ann@example.org", "bob@example.org", "carl@example.net"
@@ -237,3 +239,32 @@ async def test_a_maildir_is_written_to_and_left_as_it_was(tmp_path: Path) -> Non
     routes = [RouteSettings(f"{name}.example", f"maildir:{tmp_path}/{name}") for name in ("new", "file")]
     assert [finding.level.name for finding in await route_findings(config_of(*routes))] == ["OK", "CRITICAL"]
     assert os.listdir(tmp_path) == ["file"]
+
+
+@pytest.mark.parametrize(
+    ("case", "level", "said"),
+    [
+        ("plain", "OK", "takes connections; only a message"),
+        ("trusted", "OK", "its certificate is verified"),
+        ("untrusted", "CRITICAL", "give that server a valid certificate"),
+        ("no TLS", "CRITICAL", "write http:// if that port has none"),
+        ("stopped", "CRITICAL", "start it"),
+    ],
+)
+async def test_a_program_gets_a_connection_and_no_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, level: str, said: str
+) -> None:
+    authority = Authority()
+    (authority if case == "trusted" else Authority()).trusted(tmp_path, monkeypatch)
+    program = HttpReceiver(context(authority.issue("127.0.0.1")) if case.endswith("trusted") else None)
+
+    async def check() -> list[CheckFinding]:
+        url = program.url.replace("http:", "https:") if case == "no TLS" else program.url
+        return await route_findings(config_of(RouteSettings("example.org", url, "app", password_secret="unknown")))
+
+    async with program:
+        found = [] if case == "stopped" else await check()
+    (finding,) = found or await check()
+    assert (finding.level.name, program.requests) == (level, [])
+    assert finding.text.startswith("the program http")
+    assert said in finding.text
