@@ -16,6 +16,7 @@ _PATTERNS: Final = (
     *("deploy/mx1.toml", "deploy/grafana/*.json", "deploy/prometheus/*.yml", "deploy/rspamd/local.d/*.inc"),
     *("deploy/haproxy/README.md", "deploy/haproxy/haproxy.cfg"),
     *("deploy/dovecot/dovecot-*.conf", "deploy/dovecot/mail-user", "deploy/dovecot/prepare-store"),
+    "deploy/dovecot/restore-mail",
 )
 
 

@@ -15,6 +15,7 @@ from smtpraft.admin.control.domains import DomainChangeHandlers
 from smtpraft.admin.control.invitations import InvitationHandlers
 from smtpraft.admin.control.secrets import SecretHandlers
 from smtpraft.admin.control.tokens import TokenHandlers
+from smtpraft.admin.copies import CopyHandlers
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.kv import KeyHandlers
 from smtpraft.admin.loglevel import LogLevel
@@ -33,7 +34,9 @@ from smtpraft.control.bundle import Bundle
 from smtpraft.control.invitations import Invitations
 from smtpraft.control.named_tokens import NamedTokens
 from smtpraft.control.snapshot_room import SnapshotRoom
+from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.node import compiled_parts, logs
+from smtpraft.node.copies_export import CopiesExport
 from smtpraft.node.document.domains import edit_in_child
 from smtpraft.node.explain.explainer import Explainer
 from smtpraft.node.mail import AnyMailService
@@ -55,6 +58,7 @@ class Daemon(Protocol):
     client: SpoolClient
     keys: KeyValues
     history: NodeHistory
+    copies: MailboxCopies
     identities: Identities
     mail: AnyMailService
     monitoring: Monitoring
@@ -95,6 +99,7 @@ def admin_routes(
     domains = DomainChangeHandlers(
         edit_in_child, document, keys, daemon.monitoring.check_dns, lambda: bool(mail.accounts.logins.elsewhere)
     )
+    export = CopiesExport(node, client, daemon.copies, data_dir, member_ids, known_settings)
     return [
         *ProbeHandlers(node, mail.readiness.checks, is_draining).routes(),
         *status.routes(),
@@ -109,6 +114,7 @@ def admin_routes(
         *certificates.routes(),
         *RepairHandlers(node, member_ids).routes(),
         *BackupHandlers(node.id, records, client.now_ms, backup_bundle, document, mail.vault, room).routes(),
+        *CopyHandlers(export.open_archive).routes(),
         *SecretHandlers(document, records, mail.vault, mail.secrets, keys).routes(),
         *TokenHandlers(NamedTokens(records), records, mail.accounts.catch_up_all, is_open).routes(),
         *DkimHandlers(document, records, keys, client, known_settings).routes(),

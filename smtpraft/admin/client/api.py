@@ -402,8 +402,10 @@ class ApiClient:
             status = Exit.TEMPFAIL
         raise CommandError(status, *failures)
 
-    def fetch(self, path: str, target: SupportsWrite[bytes]) -> str:
+    def fetch(self, path: str, target: SupportsWrite[bytes], statuses: Mapping[int, Exit] | None = None) -> str:
         """Stream the body of the first 200 response into `target`; return the endpoint that sent it.
+
+        `statuses` has the exit status for those HTTP statuses that mean no temporary failure.
 
         Raises:
             CommandError: no endpoint answered with 200, or the body was cut short.
@@ -426,6 +428,7 @@ class ApiClient:
                         answer = self._response(endpoint, response.status, response.read())
                         failures.append(f"{endpoint}: {answer.error()}")
                         status = Exit.CONFIG if answer.status in (401, 403) else Exit.TEMPFAIL
+                        status = (statuses or {}).get(answer.status, status)
                         continue
                     block = response.read(FETCH_BYTES)
                 except (http.client.HTTPException, OSError, UnicodeError) as error:

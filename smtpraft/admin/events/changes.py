@@ -91,6 +91,7 @@ TEXTS: Final = {
     "GET /v1/queue/{id}/body": "Text of the message {id} read",
     "GET /v1/queue/{id}/headers": "Header of the message {id} read",
     "GET /v1/snapshot": "Snapshot with all queued mail downloaded",
+    "GET /v1/copies/export": "Copies of the mail for the mailboxes exported",
     "GET /v1/secrets/export": "Keys and passwords exported",
     "GET /v1/backup/bundle": "Settings and secret read for a backup",
 }

@@ -39,7 +39,7 @@ from smtpraft.types import NodeId
 _FINISH: Final = "/v1/restore/finish"
 _FINISH_S: Final = 15.0
 _LACKS: Final = (
-    "Not in a backup: later mail and changes, the history of `smtpraft trace`, Maildirs, and the code of handlers.\n"
+    "Not in a backup: later mail and changes, the history of `trace`, Maildirs, mailbox copies, and handlers' code.\n"
     "Mail that was delivered after it is delivered again. Keys and accounts that were removed after it are back.\n"
     "Remove from DNS the old names and addresses that no new node takes over. Earlier invitations are void.\n"
 )

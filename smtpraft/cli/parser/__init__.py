@@ -68,6 +68,7 @@ _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
         cluster.leader,
         machines.backup,
         machines.restore,
+        machines.copies,
         cluster.snapshot,
         cluster.recover,
         cluster.wal,

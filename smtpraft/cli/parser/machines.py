@@ -74,11 +74,27 @@ def restore(commands: Commands) -> None:
     )
 
 
+def copies(commands: Commands) -> None:
+    """Declare `copies` and its action."""
+    actions = commands.group("copies", "get out the mail that a restored mail store lacks")
+    actions.add(
+        "export",
+        "cli.copies:export",
+        "save this node's copies of delivered mail in a tar file",
+        remote,
+        details="Run it as root on each node: a node has only the mail that it has delivered. The node must be "
+        "running, but needs no majority. The nodes keep copies if delivery.mailbox_copies_s is set. "
+        "`smtpraft help manual mail-store` says how to bring the mail back into Dovecot.",
+        examples=["smtpraft copies export mx1.tar", "smtpraft copies export - > mx1.tar"],
+    ).add_argument("file", metavar="FILE", type=named, help="a new file, which only you can read; or - for a pipe")
+
+
 def mail_service(parser: ArgumentParser) -> None:
     """Add the options with which `setup` and `init` describe a new mail service."""
     add = parser.add_argument
     add("--domain", metavar="DOMAIN", action="append", help="a domain to receive and send mail for; may be repeated")
     add("--mailboxes", metavar="URL", action="append", help="the mail store, as in lmtp://10.0.0.9:24; may be repeated")
+    add("--mailbox-copies", action="store_true", help="keep the store's mail for three days, in case it loses its disk")
     add("--postmaster", metavar="ADDRESS", help="who gets the mail for postmaster, abuse and root (postmaster@DOMAIN)")
     add("--client-name", metavar="NAME", help="the name of all nodes in mail programs (mail.DOMAIN)")
     add("--acme", metavar="URL", help="the certificate authority, whose terms you accept (letsencrypt)")
