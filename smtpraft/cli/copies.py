@@ -10,9 +10,9 @@ import time
 from argparse import Namespace
 from dataclasses import replace
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
-from smtpraft.admin.client.api import ApiClient, Json
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import print_json, printable
 from smtpraft.cli.backups.backup import Meter
@@ -71,7 +71,7 @@ class _ArchiveEdges:
         self._first += block[: _EDGE_BYTES - len(self._first)]
         self._last = (self._last + block)[-_EDGE_BYTES:]
 
-    def facts(self) -> Json:
+    def facts(self) -> dict[str, Any]:
         """Return the fields of `node.json` and `end.json`: see `delivery/copies/archive.py`."""
         start = self._last.rfind(b"end.json\0")
         if start < 0:
@@ -79,13 +79,13 @@ class _ArchiveEdges:
         return _json_member(self._first) | _json_member(self._last[start:])
 
 
-def _json_member(data: bytes) -> Json:
+def _json_member(data: bytes) -> dict[str, Any]:
     """Return the line of JSON in the tar member with which `data` begins."""
-    member: Json = json.loads(data[tarfile.BLOCKSIZE :].partition(b"\n")[0])
+    member: dict[str, Any] = json.loads(data[tarfile.BLOCKSIZE :].partition(b"\n")[0])
     return member
 
 
-def _download(client: ApiClient, file: BinaryIO) -> Json:
+def _download(client: ApiClient, file: BinaryIO) -> dict[str, Any]:
     edges = _ArchiveEdges()
     meter = Meter(edges.write, file.write)
     try:
@@ -96,7 +96,7 @@ def _download(client: ApiClient, file: BinaryIO) -> Json:
     return edges.facts() | {"file_bytes": meter.size_bytes}
 
 
-def _print_result(facts: Json, target: Path | None) -> None:
+def _print_result(facts: dict[str, Any], target: Path | None) -> None:
     node = facts["node"]
     count = "1 copy" if facts["copies"] == 1 else f"{facts['copies']} copies"
     lines = [f"Wrote {count} from {node} to {target or 'stdout'}: {facts['file_bytes'] / 1e6:.1f} MB."]
