@@ -407,7 +407,7 @@ class RouteSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     domain: str
     to: str | list[str]
-    user: str = ""  # the login at a smart host; it makes TLS mandatory
+    user: str = ""  # the login at a smart host, where it makes TLS mandatory, or at a program
     password_file: str = ""  # holds the password, in one line
     sender: str = ""  # restricts the route to one envelope sender, or to the senders of one domain
     tls: str = "auto"  # or "required", or "unchecked"
