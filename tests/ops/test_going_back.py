@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import random
 import subprocess
@@ -23,6 +24,8 @@ from smtpraft.cli.backups.format import read_head
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import SETTINGS
 from smtpraft.control.bundle import LATER_SETTINGS
+from smtpraft.delivery.copies.files import read_copies
+from smtpraft.delivery.copies.keeper import LEVEL_TOO_LOW
 from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.accounts import HOME, Accounts, furnish
 from tests.rig.cluster.commands import smtpraft
@@ -43,8 +46,6 @@ PROGRAM = (sys.executable, "-m", "smtpraft")
 FATES = {"fine": "delivered", "busy": "deferred", "gone": "kept"}
 """By the local part of the recipient. The notification of a failure is refused too."""
 SEARCH_STATES = {"fine": "delivered", "busy": "waiting", "gone": "held"}
-LATER_COMMANDS = ("config set delivery.mailbox_copies_s 3600",)
-"""These need the new level."""
 
 
 @pytest.fixture
@@ -213,6 +214,10 @@ async def test_an_upgrade_is_tried_undone_repeated_and_finished(
 ) -> None:
     async with previous_site(tmp_path, count, previous) as site:
         stage, cluster, first = site.stage, site.stage.cluster, site.nodes[0]
+        later_commands = (  # these need the new level; no mail takes the route
+            "config set delivery.mailbox_copies_s 3600",
+            f"config add delivery.routes app.example=https://127.0.0.1:{site.far.port}/mail",
+        )
 
         async def roll(step: str, *, goes_back: bool = False) -> None:
             for node in site.nodes:
@@ -228,7 +233,7 @@ async def test_an_upgrade_is_tried_undone_repeated_and_finished(
             await roll("try")
             await typed(first, "config adopt")
             await typed(first, "config set smtp.max_message_bytes 7000000")
-            for later in LATER_COMMANDS:
+            for later in later_commands:
                 assert "hold-level" in await typed(first, later, works=False)
             assert f"level {HELD} is held by {', '.join(node.id for node in site.nodes)};" in await typed(
                 first, "status"
@@ -240,7 +245,7 @@ async def test_an_upgrade_is_tried_undone_repeated_and_finished(
             await roll("again")
             await roll("finish")
             await wait_level(cluster)
-            for later in LATER_COMMANDS:
+            for later in later_commands:
                 await typed(first, later)
             await site.use(first, "after")
             await load.finish()
@@ -264,6 +269,34 @@ async def test_the_previous_release_restores_a_backup_with_a_new_setting(tmp_pat
     assert (restored["cluster"]["erasing"], restored["smtp"]["record_subjects"]) == ("off", True)
     with (tmp_path / "backup").open("rb") as file:
         assert read_head(file, "backup")[0].portable_settings["delivery.mailbox_copies_s"] == 3600
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+async def test_no_copies_are_kept_during_the_hold(tmp_path: Path, previous: Environment, workers: int) -> None:
+    """The previous release would never delete them. The node's own file asks for them."""
+    async with previous_site(tmp_path, 1, previous) as site, Sink(lmtp=True) as store:
+        (node,) = site.nodes
+        folder = node.directory / "data" / "copies"
+        routes = route_table({"store.example": store.url})
+        node.configure(smtp={"workers": workers}, delivery={"routes": routes, "mailbox_copies_s": 3600})
+        await site.restart(node)
+        for lines in (1, 300_000):  # a long text is copied in another way
+            await node.send(to="ann@store.example", message=b"Subject: held\r\n\r\n" + b"a line\r\n" * lines)
+        await until(lambda: len(store.received) == 2, "the store has both messages")
+
+        async def gives_the_reason() -> bool:
+            return LEVEL_TOO_LOW in json.dumps(await node.api("/v1/overview"))
+
+        await until(gives_the_reason, "the node says why copies are missing")
+        await site.restart(node)
+        assert not folder.exists()
+
+        hold_file(node).unlink()
+        await site.restart(node)
+        await wait_level(site.stage.cluster)
+        await node.send(to="bob@store.example")
+        await until(lambda: folder.exists() and list(read_copies(folder)), "a copy is written")
+        assert [list(copy.delivery.recipients) for copy in read_copies(folder)] == [["bob@store.example"]]
 
 
 @pytest.mark.parametrize("workers", [0, 1])
