@@ -43,7 +43,7 @@ class ServerStandIn(SMTP):
         if client.tls_version != before.tls_version:
             self._begin_session(client)
         elif client.user != before.user:
-            self._set_user(client.user)
+            self._set_user(client)
 
     async def push(self, status: str | bytes) -> None:
         """Do nothing: only the server writes to the client."""
@@ -58,9 +58,11 @@ class ServerStandIn(SMTP):
         self.session.peer = extra["peername"]
         self.session.ssl = extra if client.tls_version else None
         self.session.sender_checks = None
-        self._set_user(client.user)
+        self._set_user(client)
 
-    def _set_user(self, user: str) -> None:
+    def _set_user(self, client: ClientFacts) -> None:
+        user = client.user
+        self.session.auth_mechanism = client.auth_mechanism
         self.session.authenticated = user != ""
         self.session.auth_data = user or None
         self.session._login_data = user.encode() or None
