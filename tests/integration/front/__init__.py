@@ -1,0 +1,1 @@
+"""The recipes of docs/in-front.md, typed from that page, with the real servers."""
