@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from smtpraft.setup.postfix import recipes
 from smtpraft.setup.postfix.parameters import Assignment, Parameters, Service
 from smtpraft.setup.postfix.report import Harmless
 
@@ -22,7 +23,10 @@ _OWN: Final = re.compile(
 _URGENT: Final = (
     (
         r"content_filter|smtpd_proxy_filter",
-        "mail does not pass this filter; put its milter, such as amavisd-milter or spamass-milter, in smtp.milters",
+        (
+            "mail does not pass this filter; put its milter, such as amavisd-milter or spamass-milter, in smtp.milters:"
+            f" {recipes.AMAVIS}"
+        ),
     ),
     (
         (
@@ -43,7 +47,10 @@ _URGENT: Final = (
         r"luser_relay|fallback_transport\w*",
         "unknown addresses are refused; add a catch-all alias, such as @example.org",
     ),
-    (r"mailbox_(command\w*|transport_maps)", "the nodes run no programs; filter in the mail store, as with Sieve"),
+    (
+        r"mailbox_(command\w*|transport_maps)",
+        f"the nodes run no programs; filter in the mail store, as with Sieve, or keep Postfix: {recipes.OLD_SERVER}",
+    ),
     (r"smtp_bind_address6?", "write each node's own address in its delivery.source_address"),
     (r"defer_transports", "mail is delivered at once; use `smtpraft queue suspend`"),
     (r"smtp_tls_per_site", "write it as smtp_tls_policy_maps, and run again"),

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.config import PORT_ROLES, ListenerRole
 from smtpraft.runtime.addresses import Address, is_loopback
+from smtpraft.setup.postfix import recipes
 from smtpraft.setup.postfix.matching.conditions import both
 from smtpraft.setup.postfix.networks import LOOPBACK
 from smtpraft.setup.postfix.parameters import Parameters, Service, port_number
@@ -145,7 +146,7 @@ def _listening(entry: Service, services: Sequence[Service], *, has_certificate: 
         if source.parameters.take(name).lower() not in ("", "no"):
             raise _Withheld(f"of {name}; {advice}, and then add the port to smtp.listen")
     if _takes_filtered_mail(service, port):
-        raise _Withheld("it takes mail back from a content filter; use the filter's milter instead")
+        raise _Withheld(f"it takes mail back from a content filter; use the filter's milter instead: {recipes.AMAVIS}")
     restrictions = Restrictions(parameters, entry.parameters if entry.command == "postscreen" else None)
     has_logins = restrictions.has_logins
     is_wrapped = parameters.take_flag("smtpd_tls_wrappermode")

@@ -8,6 +8,7 @@ from typing import Final
 
 from smtpraft.policy.recipients.aliases import AliasDraft, AliasError
 from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain, complete
+from smtpraft.setup.postfix import recipes
 from smtpraft.setup.postfix.aliasfile import read_targets
 from smtpraft.setup.postfix.domains import AddressClass, Domains
 from smtpraft.setup.postfix.limits import carry_value
@@ -94,7 +95,9 @@ class RecipientTables:
     def _targets(self, name: str, row: MapEntry) -> list[str]:
         targets, problems = read_targets(name, row.value, self._origin)
         for problem in problems:
-            self._report.urgent(row.where, f"{row.key}: {problem}, and gets no mail; write addresses in its place")
+            text = f"{row.key}: {problem}, and gets no mail; write addresses in its place"
+            is_program = problem.lstrip('" ').startswith("|")
+            self._report.urgent(row.where, f"{text}; {recipes.FOR_A_PROGRAM}" if is_program else text)
         return targets
 
     def _check_mailboxes(self) -> None:

@@ -12,11 +12,13 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.config import parse_blocklist
+from smtpraft.setup.postfix import recipes
 from smtpraft.setup.postfix.access import address_pattern, read_access
 from smtpraft.setup.postfix.matching.conditions import ALL, Conditions, Inexpressible, both, minus
 from smtpraft.setup.postfix.matching.patterns import matches_all
 from smtpraft.setup.postfix.networks import LOOPBACK, take_networks
 from smtpraft.setup.postfix.parameters import Parameters
+from smtpraft.setup.postfix.policy_servers import handler_advice, report_replacement
 from smtpraft.setup.postfix.report import Harmless
 from smtpraft.setup.postfix.rulebook import (
     LOGGED_IN,
@@ -65,16 +67,6 @@ _FORMS: Final = {
 }
 _CLEAR: Final = Conditions({"tls": ["false"]})
 _USE_TLS: Final = "Use STARTTLS"
-_POLICY_ADVICE: Final = {
-    "spf": 'set smtp.sender_checks = true; to refuse what fails, add a rule with spf = "fail"',
-    "grey": "set smtp.greylist_s = 60",
-    ":10023": "if this is postgrey, set smtp.greylist_s = 60",
-}
-_QUOTA_SERVICE: Final = re.compile(r"(?i)quota|:12340\b")  # the port in Dovecot's example
-_QUOTA_ADVICE: Final = (
-    "if this is Dovecot's quota-status, set lmtp_rcpt_check_quota = yes in Dovecot: the nodes ask by LMTP, and without "
-    "that setting they accept mail for a full mailbox, and then return it"
-)
 _PERMIT_ADVICE: Final = (
     ("permit_mx_backup", "list those domains in smtp.local_domains, each with a route"),
     ("permit_tls_", "give those clients logins"),
@@ -228,6 +220,8 @@ class Restrictions:
             self._require_logins(step, scope)
         elif name in ("reject_rbl_client", "reject_unknown_sender_domain"):
             self._check_dns(step, scope)
+        elif name == "check_policy_service":
+            self._report_policy_server(step, scope)
         elif name not in _BUILT_IN:
             self._leave_out(step)
         return name in ("permit", "reject", "defer")
@@ -294,7 +288,7 @@ class Restrictions:
                 elif actions is not None:
                     self._act(line, word, own, actions)
                 elif word == "FILTER":
-                    raise Inexpressible("the nodes have no content filter")
+                    raise Inexpressible(f"the nodes have no content filter, but can use its milter: {recipes.AMAVIS}")
                 elif own:
                     self._walk(words(value), where, own, depth + 1)
             except Inexpressible as error:
@@ -344,6 +338,25 @@ class Restrictions:
                 if not is_blocklist:
                     self._report_final(step, "unknown_address_reject_code", "smtp.sender_domain_check")
 
+    def _report_policy_server(self, step: Restriction, scope: list[Conditions]) -> None:
+        """Report what replaces a policy server. One whose purpose is not known may have a say in who may relay."""
+        if report_replacement(self._report, step.where, str(step), step.argument):
+            return
+        asked = both(self._left, scope)
+        users = [LOGGED_IN] * self.has_logins
+        trusted = [*ALL.where("client", list(map(str, self.networks))), *users]
+        is_for_strangers = bool(trusted) and not both(asked, trusted)
+        seen_by_handler = minus([ALL], trusted) if is_for_strangers else [ALL]
+        advice = handler_advice(
+            self._parameters,
+            step.argument,
+            self._list,
+            is_for_strangers=is_for_strangers,
+            has_exceptions=bool(minus(seen_by_handler, asked)),
+        )
+        self._report.urgent(f"{step.where} {step}", f"not applied: {advice}")
+        self._doubt(step, scope)
+
     def _report_final(self, step: Restriction, code_name: str, setting: str) -> None:
         """Report a check that answers 550, if Postfix gave its default of 450."""
         if (code := self._parameters.take(code_name) or "450").startswith("4"):
@@ -353,12 +366,7 @@ class Restrictions:
     def _leave_out(self, step: Restriction) -> None:
         """Report a restriction, or raise Inexpressible if it has a say in who may relay."""
         name, report = step.name, self._report
-        known = (text for word, text in _POLICY_ADVICE.items() if word in step.argument.lower())
-        if name == "check_policy_service" and _QUOTA_SERVICE.search(step.argument):
-            report.urgent(step.where, f"{step} is not applied; {_QUOTA_ADVICE}")
-        elif name == "check_policy_service" and (advice := next(known, "")):
-            report.different(step.where, f"{step} is not applied; {advice}")
-        elif advice := next((text for start, text in _PERMIT_ADVICE if name.startswith(start)), ""):
+        if advice := next((text for start, text in _PERMIT_ADVICE if name.startswith(start)), ""):
             self._lacks_exceptions = True
             report.urgent(step.where, f"{step} is not applied; {advice}")
         elif name == "reject_unverified_recipient":

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.protocols.mail.mailbox import dns_name
 from smtpraft.runtime.keyfiles.files import UnusableFile
+from smtpraft.setup.postfix import recipes
 from smtpraft.setup.postfix.matching.patterns import REGEX_KINDS, PatternLine, parse_lines, plain_key
 from smtpraft.setup.postfix.parameters import Parameters
 from smtpraft.setup.postfix.report import Harmless, problem_of
@@ -19,6 +20,7 @@ ANY_KEY: Final = ""
 FILES_MAX: Final = 100  # that one list includes
 
 _TEXT_KINDS: Final = frozenset({"hash", "btree", "lmdb", "cdb", "dbm", "sdbm", "texthash"})
+_LIVE_KINDS: Final = frozenset({"mysql", "pgsql", "sqlite", "ldap", "mongodb", "memcache", "nis", "socketmap", "tcp"})
 _ROW: Final = re.compile(r'((?:"[^"]*"|[^\s"])+)\s+(.+)', re.DOTALL)
 _ALIAS_ROW: Final = re.compile(r'("[^"]*"|[^\s:"]+)\s*:\s*(.+)', re.DOTALL)
 _INLINE_ROW: Final = re.compile(r"([^\s=]+)\s*=\s*(.*)", re.DOTALL)
@@ -123,6 +125,8 @@ def shown_table(spec: str) -> str:
 
 def _unread(spec: str) -> UnreadTable:
     advice = "write its entries to a file, name that as texthash:, and run again"
+    if kind_of(spec) in _LIVE_KINDS:
+        advice += f"; or keep Postfix and its tables, and let the nodes ask it: {recipes.OLD_SERVER}"
     return UnreadTable(f"{shown_table(spec)} is not read; {advice}")
 
 

@@ -19,6 +19,7 @@ from smtpraft.delivery.smtp.providers import WITHOUT_PASSWORDS, provider_of
 from smtpraft.protocols.mail.oauth_advice import USE_OAUTH
 from smtpraft.runtime.addresses import Address, is_loopback
 from smtpraft.runtime.keyfiles.files import UnusableFile
+from smtpraft.setup.postfix import recipes
 from smtpraft.setup.postfix.listeners import LOOPBACK_ADVICE, SOCKET_ADVICE
 from smtpraft.setup.postfix.parameters import Parameters, Service, port_number
 from smtpraft.setup.postfix.report import problem_of
@@ -84,7 +85,7 @@ class Transports:
         if service.command in ("local", "virtual") or (service.command == "pipe" and domain in self._plan.domains):
             if service.command == "pipe":
                 text = f"the nodes do not run {transport}; unless it only stored mail, give {domain} another route"
-                self._report.urgent(where, text)
+                self._report.urgent(where, f"{text}; {recipes.FOR_A_PROGRAM}")
             return self.to_store(route, where, f"{transport} delivers on the old machine")
         if service.command == "error":
             if sender or domain in self._plan.domains:
@@ -92,6 +93,7 @@ class Transports:
             self._report.different(where, "a rule refuses this mail; if an alias leads there, it waits and expires")
             return route
         if service.command not in ("smtp", "lmtp"):
+            self._report.urgent(where, f"the nodes do not run {transport}; {recipes.FOR_A_PROGRAM}")
             return self.unset(route, where, f"{transport} runs a program")
         if unread := self._unread(service):
             return self.unset(route, where, f"{unread} is not read")
