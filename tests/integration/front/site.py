@@ -144,9 +144,9 @@ class FrontSite:
         return log
 
     async def start_postgrey(self, port: int) -> None:
-        """Start a postgrey that admits the first retry."""
+        """Start a postgrey that admits a retry after a second."""
         folder = self.directory / "postgrey"
-        options = f"--inet={POLICY_HOST}:{port} --dbdir={folder} --delay=0 --auto-whitelist-clients=0"
+        options = f"--inet={POLICY_HOST}:{port} --dbdir={folder} --delay=1 --auto-whitelist-clients=0"
         self.start("postgrey", f"install -d -o postgrey {folder}; postgrey {options}")
         await wait_listening(POLICY_HOST, port)
 
