@@ -75,6 +75,7 @@ def handler_advice(
     if has_exceptions:
         notes.append("Earlier restrictions kept some mail from the server: exempt that mail by a rule's `skip`")
     notes.append("If only some ports asked the server, add `listeners`")
+    notes.append("Add any second entry of this handler with `smtpraft config edit`")
     return ". ".join([", then ".join(steps), *notes])
 
 

@@ -116,6 +116,15 @@ async def test_a_list_is_the_directory_of_a_server_that_accepts_all(site: FrontS
     await site.start_postfix()
     await site.follow_first_recipe()
     await site.type("postconf -e virtual_mailbox_maps=static:any; postfix reload")
+
+    async def accepts_all() -> bool:
+        return (await send("anybody@example.org", OLD, 2525, client=NODE)).startswith("250")
+
+    await until(accepts_all, "Postfix has reloaded", LIMIT_S)
+    await site.arrival(1)
+    for server, port, client in ((NODE, 25, STRANGER), (OLD, 2525, NODE)):
+        assert await accepted_relay_addresses(server, port, client) == [], "though no address is unknown"
+
     addresses = site.directory / "addresses.txt"
     addresses.write_bytes(b"\xef\xbb\xbfAnn@Example.org\r\nunseen@example.org\r\n")  # as Windows writes it
     (commands,) = to_type(PAGE, section)
@@ -125,7 +134,7 @@ async def test_a_list_is_the_directory_of_a_server_that_accepts_all(site: FrontS
     await site.type("VISUAL='sh -c \"cat /root/rule.toml >> \\$0\"' smtpraft config edit --yes")
 
     assert await send("nobody@example.org") == "550 5.1.1 No such user here"
-    for count, address in enumerate((ANN, "ANN+shop@example.org", "postmaster@example.org"), 1):
+    for count, address in enumerate((ANN, "ANN+shop@example.org", "postmaster@example.org"), 2):
         assert (await send(address)).startswith("250")
         await site.arrival(count)
     assert await accepted_relay_addresses(NODE, 25, STRANGER) == []

@@ -168,3 +168,10 @@ async def test_the_command_in_the_report_of_the_import_makes_a_node_ask_the_serv
         server.action = "REJECT not you"
         assert await send(ANN) == "554 5.7.1 not you"
     assert (await send(ANN)).startswith("451"), "as in Postfix, while the server is down"
+
+    second = f'{{ use = "/etc/smtpraft/policy.py:PolicyServer", args = ["inet:{POLICY_HOST}:7", "END-OF-MESSAGE"] }},'
+    await site.type(f"echo '{second}' > /root/second")
+    await site.type("""VISUAL="sed -i '/PolicyServer/r /root/second'" smtpraft config edit --yes""")
+    async with RecordingPolicyServer(POLICY_HOST, PORT) as first, RecordingPolicyServer(POLICY_HOST, 7) as other:
+        assert (await send(ANN)).startswith("250")
+    assert [each["protocol_state"] for each in first.requests + other.requests] == ["RCPT", "END-OF-MESSAGE"]
