@@ -84,7 +84,7 @@ def copies(commands: Commands) -> None:
         remote,
         details="Run it as root on each node: a node has only the mail that it has delivered. The node must be "
         "running, but needs no majority. The nodes keep copies if delivery.mailbox_copies_s is set. "
-        "To bring the mail back into Dovecot: smtpraft help manual mail-store",
+        "The manual's page `mail-store` says how to bring the mail back into Dovecot.",
         examples=["smtpraft copies export mx1.tar", "smtpraft copies export - > mx1.tar"],
     ).add_argument("file", metavar="FILE", type=named, help="a new file, which only you can read; or - for a pipe")
 
