@@ -119,7 +119,7 @@ class FrontSite:
             *("--acme", "https://127.0.0.1:14000/directory", "--set", "delivery.private_destinations=true"),
         ]
         await self.type(f"{init.rstrip()} {shlex.join(options)}")
-        log = self.start("node", "exec smtpraft serve")
+        log = self.start("node", "smtpraft serve")
         await until(lambda: " serving node=" in log.read_text(), log.read_text, LIMIT_S)
         await until(lambda: self._succeeds("smtpraft config show"), log.read_text, LIMIT_S)
         return await self.type(trial)
@@ -131,10 +131,11 @@ class FrontSite:
         return done.stdout
 
     def start(self, name: str, block: str) -> Path:
-        """Start a shell block that ends with `exec` of a server, and return its log. Its mounts are its own."""
+        """Start a shell block that runs a server, and return its log. Its mounts are its own."""
         log = self.directory / f"{name}.log"
-        # The server is the first process of a namespace, so that its children end with it.
-        command = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child", *self._shell(block)]
+        # The shell is the first process of a namespace, so all others end with it. The `exit` keeps the shell from
+        # replacing itself with the server, which would lose its parent's death signal when it changes its user.
+        command = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child", *self._shell(f"{block}\nexit")]
         with log.open("wb") as output:
             process = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "KILL", *command], stdout=output, stderr=output, env=self._environment()
