@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
 from smtpraft.delivery import addresses
-from smtpraft.delivery.attempt import MAIL, RCPT, Abandoned, FailureScope, OutgoingMail, RecipientResult, failed
+from smtpraft.delivery.attempt import (
+    END_OF_DATA,
+    MAIL,
+    RCPT,
+    Abandoned,
+    FailureScope,
+    OutgoingMail,
+    RecipientResult,
+    failed,
+)
 from smtpraft.delivery.couriers import Answered
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.http.connection import HttpConnection
@@ -15,6 +25,8 @@ from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.pipeline import Attempt
 from smtpraft.delivery.texts.stored import SHORT_BYTES_MAX
 from smtpraft.spool.types import Recipient
+
+log = logging.getLogger(__name__)
 
 
 class HttpCourier(SmtpCourier):
@@ -61,6 +73,8 @@ class HttpCourier(SmtpCourier):
             result = await connection.post(mail, text.content)
             if not connection.was_stale and (result.code or not self._has_hung_up):
                 return result
+            if result.command == END_OF_DATA and not result.code:  # no deferral records this request
+                log.warning("no answer id=%s: it is posted again, and may arrive twice", info.id)
         raise Abandoned  # the program is not to blame for the missing answer
 
     def _note_breakdown(self, result: RecipientResult) -> None:

@@ -258,7 +258,7 @@ async def test_connections_are_kept_and_several_are_used(rig, either):
 
 
 @pytest.mark.parametrize("closing", [DROP, answer_with(408, "Connection: close")], ids=["silently", "408"])
-async def test_a_kept_connection_that_the_program_closes_costs_the_message_no_attempt(rig, either, closing):
+async def test_a_kept_connection_that_the_program_closes_costs_the_message_no_attempt(rig, either, closing, caplog):
     either.answer_in_turn(204, closing, 204)
     async with either as program, rig.deliver(("*", program.url), **LATER) as delivery:
         for _ in range(2):
@@ -266,6 +266,7 @@ async def test_a_kept_connection_that_the_program_closes_costs_the_message_no_at
             assert (recipient.state, recipient.attempts) == (RecipientState.DELIVERED, 1)
         assert delivery.destinations[0].strikes == 0
     assert [each.connection for each in program.requests] == [1, 1, 2]
+    assert caplog.text.count("may arrive twice") == (closing == DROP), "a 408 says that the program took nothing"
 
 
 async def test_a_program_that_closes_after_each_answer_gets_each_message_once(rig, either):
