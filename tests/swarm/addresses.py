@@ -3,6 +3,7 @@
 box     takes mail                                  gone   is refused at RCPT
 later   defers each message once, after its text    full   refuses each message after its text (at the store only)
 grey    is deferred at RCPT until a while after each node's first try, as by a greylist
+mute    takes each message, and the first time gives no answer (at the program only)
 """
 
 from __future__ import annotations
@@ -20,12 +21,17 @@ ROUTED: Final = (f"routed1.{FAR}", f"routed2.{FAR}")
 """The operator gives these a route, and takes it away."""
 PAID: Final = f"paid.{FAR}"
 """Its route has a login."""
+PROGRAM: Final = f"program.{FAR}"
+"""Its route posts mail to a program."""
+REFUSING_PROGRAM: Final = f"refusing.{FAR}"
+"""Has the program's `gone` mailboxes, at another URL: one answer holds for all recipients of a request."""
 BLOCKLIST: Final = "list.test"
 PASSWORD: Final = "correct horse battery"
 ALIASES: Final = {
     f"team@{HOME}": (f"box-team-1@{HOME}", f"later-team-2@{HOME}"),
     f"forward@{HOME}": (f"box-forward@{FAR}",),
     f"moved@{HOME}": (f"gone-moved@{FAR}",),
+    f"desk@{HOME}": tuple(f"box-desk-{number}@{PROGRAM}" for number in range(25)),  # more than one request takes
 }
 
 

@@ -95,6 +95,22 @@ def repeated(ledger: Ledger) -> Iterator[str]:
                 yield f"{message_id} reached {mailbox} {arrivals}"
 
 
+def unrecognizable(ledger: Ledger) -> Iterator[str]:
+    """A program can drop repeats: each try has the same key and the same bytes, and no other request has that key."""
+    forms: defaultdict[tuple[str, str], set[tuple[str, str]]] = defaultdict(set)
+    owners: defaultdict[str, set[tuple[str, tuple[str, ...]]]] = defaultdict(set)
+    for post in ledger.posts:
+        owners[post.key].add((post.message_id, post.mailboxes))
+        for mailbox in post.mailboxes:
+            forms[post.message_id, mailbox].add((post.key, post.digest))
+    for (message_id, mailbox), found in forms.items():
+        if len(found) > 1:
+            yield f"{message_id} was posted for {mailbox} with these keys and digests: {sorted(found)}"
+    for key, requests in owners.items():
+        if len(requests) > 1:
+            yield f"the key {key} came with {sorted(requests)}"
+
+
 def queued_twice(ledger: Ledger) -> Iterator[str]:
     """Promise 4. Every 250 for a message with a key names the same id."""
     for sent in ledger.sent:
@@ -313,6 +329,7 @@ RULES: Final[tuple[Callable[[Ledger], Iterator[str]], ...]] = (
     false_alarm,
     minority_accepted,
     repeated,
+    unrecognizable,
     queued_twice,
     refused_but_delivered,
     notifications,

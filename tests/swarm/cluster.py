@@ -24,9 +24,9 @@ from tests.rig.certificates import CertificateFolder
 from tests.rig.waiting import until_blocking
 
 from . import network
-from .addresses import BLOCKLIST, HOME, PAID
+from .addresses import BLOCKLIST, HOME, PAID, PROGRAM, REFUSING_PROGRAM
 from .descriptors import by_kind, targets_of
-from .far_side import LMTP_PORT, MILTER_PORT, RELAYS
+from .far_side import LMTP_PORT, MILTER_PORT, PROGRAM_PORT, RELAYS
 from .ledger import Exit, Ledger, Outage, Usage
 from .plan import Plan
 from .rules import RULES
@@ -36,11 +36,13 @@ LIMIT_S: Final = 90.0  # only ends a run that would hang
 _PROGRAM: Final = str(Path(sys.executable).with_name("smtpraft"))
 _ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
 _STORE: Final = f"lmtp://{network.SERVICES}:{LMTP_PORT}"
+_PROGRAM_URL: Final = f"http://{network.SERVICES}:{PROGRAM_PORT}"
 _TOKEN_FILE: Final = "admin-token"
 _CRASH: Final = re.compile(
     r"Traceback \(most recent call last\)|Fatal Python error|Exception ignored|Task was destroyed"
     r"|was never (awaited|retrieved)|please report it"
 )
+_MAY_REPEAT: Final = re.compile(r" id=(\w+)(?:: .*may arrive twice| .* while waiting for the program's answer)")
 _DAMAGE: Final = re.compile(r" cluster\.driver failed node=\w+ reason=SpoolDamaged: ")
 """Its traceback is no crash. The node ends, and the checker asks whether it was the sick one."""
 
@@ -166,7 +168,7 @@ class Node:
                 is_damage = is_damage if line.startswith(" ") else _DAMAGE.search(line) is not None
                 if _CRASH.search(line) and not is_damage:
                     self._ledger.tracebacks.append(f"{self.log}:{number}: {line[:200].strip()}")
-                if found := re.search(r" id=(\w+): .*may arrive twice", line):
+                if found := _MAY_REPEAT.search(line):
                     self._ledger.announced_repeats.append((self.name, found[1]))
 
     @contextlib.contextmanager
@@ -361,16 +363,17 @@ class Cluster:
         if plan.log_entries:
             settings["cluster.max_log_entries"] = settings["cluster.snapshot_threshold"] = plan.log_entries
             settings["cluster.segment_bytes"] = 1 << 20
+        routes = [f'{{ domain = "{HOME}", to = "{_STORE}" }}']
+        if not plan.trial:
+            routes += [f'{{ domain = "{each}", to = "{_PROGRAM_URL}/{each}" }}' for each in (PROGRAM, REFUSING_PROGRAM)]
         if "document" in plan.lanes:
             password = self.directory / SECRET  # the secret is named after it
             password.touch(0o600)
             password.write_text(FIRST_SECRETS[SECRET])
             login = f'user = "swarm", password_file = "{password}", tls = "unchecked"'
-            settings["delivery.routes"] = (
-                f'[{{ domain = "{HOME}", to = "{_STORE}" }}, {{ domain = "{PAID}", to = "{min(RELAYS)}", {login} }}, '
-                '{ domain = "*", to = "mx:" }]'
-            )
+            routes.append(f'{{ domain = "{PAID}", to = "{min(RELAYS)}", {login} }}')
             settings[SIZE] = FIRST_DOCUMENT[SIZE]
+        settings["delivery.routes"] = f'[{", ".join(routes)}, {{ domain = "*", to = "mx:" }}]'
         return settings
 
 

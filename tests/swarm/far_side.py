@@ -1,7 +1,7 @@
-"""What the nodes talk to: the mail store, the mail server of other domains, relays, name server and milter.
+"""What the nodes talk to: the mail store, the mail server of other domains, relays, a program, name server and milter.
 
-All but the relays can go away and come back. None loses its reply to a message that it has taken, so none causes a
-repeat.
+All but the relays can go away and come back. Only the program's `mute` mailboxes lose the reply to a message that they
+have taken, so nothing else causes a repeat.
 """
 
 from __future__ import annotations
@@ -31,10 +31,12 @@ from .addresses import BLOCKLIST, FAR, FAR_HOSTS, GUESTS, HOME, PAID, ROUTED
 from .ledger import Copy, Ledger
 from .mail_server import MailServer, Origin
 from .network import EXCHANGER, SERVICES
+from .program import Program
 from .settings import KEY, MX, SECRET, STORE
 
 LMTP_PORT: Final = 24
 MILTER_PORT: Final = 11332
+PROGRAM_PORT: Final = 8080
 RELAYS: Final = {f"smtp://{SERVICES}:{port}": port for port in range(2601, 2606)}
 _RESET: Final = struct.pack("ii", 1, 0)
 
@@ -56,9 +58,11 @@ class FarSide:
         self._milter_sessions: set[asyncio.StreamWriter] = set()
         store = MailServer(STORE, self._take, lambda: "store" in self._open, None)
         self._exchanger = exchanger = MailServer(MX, self._take, lambda: "exchanger" in self._open, tls)
+        program = Program(ledger.posts.append, self._take, lambda: "program" in self._open)
         self._openers: dict[str, Callable[[], Awaitable[asyncio.Server | asyncio.BaseTransport]]] = {
             "store": lambda: asyncio.start_server(store.serve, SERVICES, LMTP_PORT),
             "exchanger": lambda: asyncio.start_server(exchanger.serve, EXCHANGER, 25),
+            "program": lambda: asyncio.start_server(program.serve, SERVICES, PROGRAM_PORT),
             "milter": lambda: asyncio.start_server(self._serve_milter, SERVICES, MILTER_PORT),
             "dns": self._open_name_server,
         }

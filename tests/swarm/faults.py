@@ -26,6 +26,7 @@ class Faults:
         self.leadership = threading.Lock()
         """Held by whoever orders a change of leader."""
         self._services = threading.Lock()
+        self._program = threading.Lock()
         self._children = threading.Lock()
         self._cluster = cluster
         self._far_side = far_side
@@ -35,7 +36,7 @@ class Faults:
         """Return what was hit, or "" if there was nothing to hit."""
         match step.action.split():
             case [service, "away"]:
-                with self._services, self._far_side.away(service):
+                with self._program if service == "program" else self._services, self._far_side.away(service):
                     time.sleep(step.length_s)
                 return service
             case [_, "child"]:
@@ -51,7 +52,7 @@ class Faults:
     @contextlib.contextmanager
     def alone(self) -> Iterator[None]:
         """Wait until all faults are healed, and hold up the next ones."""
-        with self.processes, self.links, self._services, self._children, self.leadership:
+        with self.processes, self.links, self._services, self._program, self._children, self.leadership:
             yield
 
     def _ordered(self, step: Step) -> list[Node]:

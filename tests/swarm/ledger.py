@@ -79,6 +79,17 @@ class Copy:
     """The number of header fields that rules have added."""
 
 
+@dataclass(frozen=True, slots=True)
+class Post:
+    """A whole request that the program got, whether or not it took the message."""
+
+    message_id: str
+    mailboxes: tuple[str, ...]
+    key: str
+    digest: str
+    """Of all bytes of the request's body."""
+
+
 @dataclass(slots=True)
 class Change:
     """The operator gives a setting a new value. The changes of one setting never overlap."""
@@ -216,6 +227,7 @@ class Ledger:
     """How long it may delay mail."""
     sent: list[Sent] = field(default_factory=list)
     copies: list[Copy] = field(default_factory=list)
+    posts: list[Post] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
     sicknesses: list[Sickness] = field(default_factory=list)
     strains: list[Strain] = field(default_factory=list)

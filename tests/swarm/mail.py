@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 
 from tests.rig.waiting import LIMIT_S, until_blocking
 
-from .addresses import FAR, FAR_HOSTS, GUESTS, HOME, PAID, PASSWORD, ROUTED, kind_of
+from .addresses import FAR, FAR_HOSTS, GUESTS, HOME, PAID, PASSWORD, PROGRAM, REFUSING_PROGRAM, ROUTED, kind_of
 from .copies import digest_of
 from .ledger import Ledger, Sent
 from .network import Machine, client_address
@@ -39,6 +39,7 @@ _WATCH_PAUSE_S: Final = 0.5
 _KEY: Final = b"Idempotency-Key: swarm\r\n"
 _TRIES: Final = 4
 _KEYED_SHARE: Final = 0.3  # of users' sessions: a message with a key follows
+_PROGRAM_SHARE: Final = 0.25  # of users' recipients; strangers reach the program through an alias
 _RETRY_S: Final = 0.6  # the third try passes the greylist
 _TIMEOUT_S: Final = 90.0
 _PROBE_TIMEOUT_S: Final = 300.0  # 10 MB take minutes over narrow links
@@ -213,7 +214,10 @@ class Mail:
             return f"box-{chance.randrange(100)}@{HOME}"
         if chance.random() < 0.15:
             return _pick(chance, list(self.aliases))
-        if chance.random() < (0.6 if is_user else 0.03):
+        if is_user and chance.random() < _PROGRAM_SHARE:
+            kind = _weighted(chance, {"box": 14, "later": 2, "mute": 2, "gone": 2})
+            domain = REFUSING_PROGRAM if kind == "gone" else PROGRAM
+        elif chance.random() < (0.6 if is_user else 0.03):
             kind, domain = _weighted(chance, {"box": 8, "later": 1, "gone": 1}), f"{chance.choice(FAR_HOSTS)}.{FAR}"
         else:
             kind, domain = _weighted(chance, {"box": 16, "later": 2, "gone": 1, "full": 1}), HOME

@@ -26,6 +26,7 @@ LANES: Final = {
     "children": ("kill child", "freeze child"),
     "network": ("isolate", "isolate leader", "split", "cut one link", "cut one way"),
     "services": ("store away", "dns away", "milter away", "exchanger away"),
+    "program": ("program away",),
     "operator": ("accounts", "reload", "queue", "search", "backup", "hand over", "page"),
     "maintenance": ("replace", "rolling restart"),
     "document": ("domain", "route", "network", "size", "undo", "two edits"),
@@ -43,6 +44,7 @@ _PAUSES_S: Final = {
     "maintenance": (10, 50),
     "document": (1, 5),
     "lists": (4, 12),
+    "program": (4, 16),
     "sickness": (10, 40),
 }
 _SICKNESS_FROM_S: Final = 120  # a sickness holds up all other faults for half a minute, so a shorter run has none

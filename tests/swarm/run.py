@@ -271,7 +271,8 @@ class Run:
         repeats = len(copies) - len({(copy.message_id, copy.mailbox) for copy in copies})
         notifications = sum(bool(copy.about) for copy in copies)
         acknowledged = sum(each.is_acknowledged for each in sent)
-        return f"{len(sent)} tried, {acknowledged} acknowledged, {len(copies)} copies, {notifications=}, {repeats=}"
+        arrived = f"{len(copies)} copies, {len(self.ledger.posts)} requests to the program"
+        return f"{len(sent)} tried, {acknowledged} acknowledged, {arrived}, {notifications=}, {repeats=}"
 
     def _say(self, text: str) -> None:
         sys.stdout.write(

@@ -14,7 +14,7 @@ from smtpraft.smtp.gate import NOT_CURRENT
 
 from .checker import RULES, violations
 from .descriptors import by_kind
-from .ledger import Change, Copy, Edit, Exit, Fate, Ledger, Look, Outage, Sent, Sickness, Standing, Strain, Usage
+from .ledger import Change, Copy, Edit, Exit, Fate, Ledger, Look, Outage, Post, Sent, Sickness, Standing, Strain, Usage
 from .plan import LANES, choose
 
 Doctoring = Callable[[Ledger], object]
@@ -66,6 +66,10 @@ def add(name: str, entry: object) -> Doctoring:
 
 def outage(kind: str, node: str, began_s: float, ended_s: float) -> Doctoring:
     return add("outages", Outage(kind, node, began_s, ended_s, (began_s, ended_s)))
+
+
+def posted(message_id: str = "<0>", mailbox: str = "bob@far", key: str = "k", digest: str = "bytes") -> Doctoring:
+    return add("posts", Post(message_id, (mailbox,), key, digest))
 
 
 def drop(place: int) -> Doctoring:
@@ -175,6 +179,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [tried_again("250 Ok"), tried_again("451 4.3.0 not now")],
         [],
         [soak],
+        [posted(), posted(), posted(mailbox="joe@far", key="other", digest="others")],
         [soak, left_open("socket:[81]", "pipe:[82]", "/log/7.wal", "/log/8.wal", "/log/9.wal")],
         [again(USERS), outage("killed", "mx1", 103, 110)],
         [again(USERS), outage("minority", "mx1", 101.5, 110)],
@@ -272,6 +277,12 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
     ],
     "minority_accepted": [[outage("minority", "mx1", 99, 110)]],
     "queued_twice": [[tried_again("250 Ok: another id")]],
+    "unrecognizable": [
+        [posted(), posted(key="other")],
+        [posted(), posted(digest="others")],
+        [posted(), posted(message_id="<1>")],
+        [posted(), posted(mailbox="joe@far")],
+    ],
     "repeated": [
         [again(USERS)],
         [again(NOTIFICATION)],

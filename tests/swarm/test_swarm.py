@@ -9,7 +9,7 @@ import pytest
 
 from tests.rig.programs import missing
 
-from .launch import launch, obstacle, replay_hint
+from .launch import launch, obstacle, read_ledger, replay_hint
 from .plan import Plan, changing, choose, soak
 
 pytestmark = [pytest.mark.nodes, pytest.mark.serial, pytest.mark.timeout(600)]
@@ -25,6 +25,10 @@ def test_the_promises_hold_with_everything_on_under_faults(tmp_path: Path) -> No
     assert next(plan.steps("maintenance")).action == "replace", "choose another seed"
     assert plan.source == "adopt", "choose another seed"
     check(plan, tmp_path)
+    ledger = read_ledger(tmp_path)
+    assert ledger is not None
+    assert ledger.posts
+    assert "program away" in ledger.actions
 
 
 @pytest.mark.slow
