@@ -64,6 +64,7 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         "Your own Dovecot": _DOMAIN,
         **dict.fromkeys(("A new Dovecot", "rspamd"), _STORE),
     },
+    "mail-store.md": {None: "integration/delivery/test_store_drill.py::test_each_mailbox_gets_each_message_back_once"},
     "relay.md": {
         **dict.fromkeys(("1. Start the first node", "2. Add the other two", "3. Admit your programs"), _RELAY),
         **dict.fromkeys(("4. Send a message", "5. Lose a machine"), _RELAY),

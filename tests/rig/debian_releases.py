@@ -20,7 +20,7 @@ RELEASES: Final = {12: "bookworm", 13: "trixie"}
 CACHE: Final = Path("/var/cache/smtpraft-tests")
 ROOT_SHELL: Final = "apt-get() { shift 2; dpkg --status $* > /dev/null; }; PATH=/usr/local/bin:$PATH; cd /mnt\n"
 """A prefix for the manual's commands, whose packages are installed already."""
-_PACKAGES: Final = ("dovecot-imapd", "dovecot-lmtpd", "certbot", "nftables", "iproute2")
+_PACKAGES: Final = ("dovecot-imapd", "dovecot-lmtpd", "dovecot-sieve", "certbot", "nftables", "iproute2")
 _COMPLETE: Final = "etc/smtpraft-test-packages"
 _MIRROR: Final = """\
 mount -t proc proc /proc

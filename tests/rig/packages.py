@@ -69,12 +69,19 @@ POWER: Final = {
     "depmod": "kmod",
     "ip": "iproute2",
 }
-NODES: Final = {**MAIL, **FAULTS, "chromium": "chromium", "git": "git"}
-SLOW: Final = {**MAIL, **FAULTS, "node": "nodejs", "opendmarc": "opendmarc", "openssl": "openssl"}
+STORE: Final = {
+    "/usr/lib/dovecot/imap": "dovecot-imapd",
+    "sievec": "dovecot-sieve",
+    "openssl": "openssl",
+    "/usr/bin/python3": "python3",
+}
+"""For `servers/store_machine.py`."""
+NODES: Final = {**MAIL, **FAULTS, **STORE, "chromium": "chromium", "git": "git"}
+SLOW: Final = {**MAIL, **FAULTS, **STORE, "node": "nodejs", "opendmarc": "opendmarc"}
 GROUPS: Final = {
     "nodes": (NODES, LIBRARIES),
     "slow": (SLOW, LIBRARIES + MAIL_LIBRARIES),
-    "ops": (MAIL | OPS | POWER, LIBRARIES + MAIL_LIBRARIES),
+    "ops": (MAIL | STORE | OPS | POWER, LIBRARIES + MAIL_LIBRARIES),
     "power": (POWER, ()),
 }
 """For each group: its programs with their packages, and its packages without a program."""
