@@ -46,6 +46,9 @@ _PACKAGE: Final = "ops/test_one_machine.py::test_uninstalling_keeps_the_data_unt
 _DOMAIN: Final = "ops/test_domain.py::test_check_setup_finds_nothing"
 _MOVE: Final = "ops/test_addresses.py::test_a_clone_is_refused_and_one_node_and_then_all_move"
 _STORE: Final = "ops/test_mail_store.py::test_gtube_and_unknown_recipients_are_refused"
+_OLD_SERVER: Final = "integration/front/test_old_server.py"
+_MILTERS: Final = "integration/front/test_milters.py"
+_POLICY: Final = "integration/front/test_policy_servers.py"
 _RELAY: Final = "ops/test_one_machine.py::test_a_relay_is_set_up_as_its_page_says"
 _PROVIDER: Final = "ops/test_one_machine.py::test_the_route_and_the_password_of_a_provider_reach_the_other_nodes"
 
@@ -70,6 +73,14 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         **dict.fromkeys(("4. Send a message", "5. Lose a machine"), _RELAY),
         "Send through your provider": _PROVIDER,
         "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
+    },
+    "in-front.md": {
+        "The old server stays": f"{_OLD_SERVER}::test_the_old_server_is_the_directory_and_no_stranger_relays",
+        "Send through the nodes": f"{_OLD_SERVER}::test_the_old_server_sends_through_the_nodes_and_no_stranger_does",
+        "A directory that cannot be asked": f"{_OLD_SERVER}::test_a_list_is_the_directory_of_a_server_that_accepts_all",
+        "amavis": f"{_MILTERS}::test_amavis_refuses_a_program_and_passes_other_mail",
+        "ARC for forwarded mail": f"{_MILTERS}::test_the_seal_of_rspamd_is_valid_after_the_old_server",
+        "A policy server": f"{_POLICY}::test_postgrey_delays_a_stranger_and_no_policy_server_permits_relaying",
     },
     "programs.md": {
         "Addresses and timeouts": "ops/test_programs.py::test_a_program_passes_over_nodes_that_fail",

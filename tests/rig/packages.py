@@ -76,11 +76,21 @@ STORE: Final = {
     "/usr/bin/python3": "python3",
 }
 """For `servers/store_machine.py`."""
-NODES: Final = {**MAIL, **FAULTS, **STORE, "chromium": "chromium", "git": "git"}
-SLOW: Final = {**MAIL, **FAULTS, **STORE, "node": "nodejs", "opendmarc": "opendmarc"}
+FRONT: Final = {"postgrey": "postgrey"}
+FRONT_LIBRARIES: Final = ("postfix-sqlite",)
+RECIPES: Final = {
+    "amavisd": "amavisd-new",
+    "amavisd-milter": "amavisd-milter",
+    "arcverify": "python3-dkim",
+    "policyd-spf": "postfix-policyd-spf-python",
+    "saslpasswd2": "sasl2-bin",
+}
+"""For the further recipes of docs/in-front.md."""
+NODES: Final = {**MAIL, **FAULTS, **STORE, **FRONT, "chromium": "chromium", "git": "git"}
+SLOW: Final = {**MAIL, **FAULTS, **STORE, **FRONT, **RECIPES, "node": "nodejs", "opendmarc": "opendmarc"}
 GROUPS: Final = {
-    "nodes": (NODES, LIBRARIES),
-    "slow": (SLOW, LIBRARIES + MAIL_LIBRARIES),
+    "nodes": (NODES, LIBRARIES + FRONT_LIBRARIES),
+    "slow": (SLOW, LIBRARIES + MAIL_LIBRARIES + FRONT_LIBRARIES + ("python3-authres",)),
     "ops": (MAIL | STORE | OPS | POWER, LIBRARIES + MAIL_LIBRARIES),
     "power": (POWER, ()),
 }
