@@ -50,6 +50,7 @@ _OLD_SERVER: Final = "integration/front/test_old_server.py"
 _MILTERS: Final = "integration/front/test_milters.py"
 _POLICY: Final = "integration/front/test_policy_servers.py"
 _RELAY: Final = "ops/test_one_machine.py::test_a_relay_is_set_up_as_its_page_says"
+_RECEIVING: Final = "ops/test_receiving.py::test_the_guide_brings_mail_into_action_mailbox"
 _PROVIDER: Final = "ops/test_one_machine.py::test_the_route_and_the_password_of_a_provider_reach_the_other_nodes"
 
 TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
@@ -86,6 +87,11 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         "Addresses and timeouts": "ops/test_programs.py::test_a_program_passes_over_nodes_that_fail",
         "Repeats": "fault/test_cluster_repeats.py::test_postfix_adds_keys_and_keeps_its_checks_of_attachments",
         "Outcomes": "ops/test_programs.py::test_the_command_curl_and_the_webhook_report_a_delivery",
+    },
+    "receiving.md": {
+        **dict.fromkeys(("1. Make a password", "2. Prepare Rails", "4. Add the route"), _RECEIVING),
+        **dict.fromkeys(("5. Refuse unknown addresses", "6. Send a message", "A private authority"), _RECEIVING),
+        "A receiver in plain Python": "ops/test_receiving.py::test_the_plain_receiver_stores_each_message_once",
     },
     "files.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
     "containers.md": {

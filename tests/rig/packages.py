@@ -37,6 +37,7 @@ LIBRARIES: Final = ("libphp-phpmailer", "libnet-ssleay-perl", "libsasl2-modules"
 """Packages without a program: for php, swaks and Postfix."""
 MAIL_LIBRARIES: Final = ("node-nodemailer", "php-symfony-mailer", "python3-django")
 """Those that the manual names, in the groups "slow" and "ops"."""
+RAILS: Final = ("ruby-actionmailbox", "ruby-sqlite3", "ruby-webrick")
 DOMAIN: Final = {
     **{name: name for name in ("pebble", "unbound", "postfix", "opendkim", "opendmarc")},
     "knotd": "knot",
@@ -55,7 +56,9 @@ CONTAINERS: Final = {
 OPS: Final = {
     **DOMAIN,
     **CONTAINERS,
-    **{name: name for name in ("prometheus", "haproxy", "chromium", "openssl", "git", "caddy")},
+    **{name: name for name in ("prometheus", "haproxy", "chromium", "openssl", "git", "caddy", "nginx")},
+    "rails": "ruby-railties",
+    "update-ca-certificates": "ca-certificates",
     "node": "nodejs",
     "promtool": "prometheus",
     "gpg-agent": "gnupg",
@@ -91,7 +94,7 @@ SLOW: Final = {**MAIL, **FAULTS, **STORE, **FRONT, **RECIPES, "node": "nodejs", 
 GROUPS: Final = {
     "nodes": (NODES, LIBRARIES + FRONT_LIBRARIES),
     "slow": (SLOW, LIBRARIES + MAIL_LIBRARIES + FRONT_LIBRARIES + ("python3-authres",)),
-    "ops": (MAIL | STORE | OPS | POWER, LIBRARIES + MAIL_LIBRARIES),
+    "ops": (MAIL | STORE | OPS | POWER, LIBRARIES + MAIL_LIBRARIES + RAILS),
     "power": (POWER, ()),
 }
 """For each group: its programs with their packages, and its packages without a program."""

@@ -27,6 +27,7 @@ PROGRAM: Final = grammar.read(PARSER)
 A_COMMAND: Final = re.compile(
     r"^(?:\$ |(?:smtpraft|make|curl|openssl|docker|kubectl|systemctl|apt-get|python3?) )", re.MULTILINE
 )
+LANGUAGES: Final = {"sh", "text", "toml", "python", "js", "php", "ruby", "nginx", "{toctree}"}
 FORMATS: Final = re.compile(r"\n\| Format \| Version \|.*?(?:\n\n|\Z)", re.DOTALL)
 OURS: Final = re.compile(r"(?:^ *|\| |\$\(|until |-- |exec node |--rm )smtpraft +([^#;|)\n]*)", re.MULTILINE)
 
@@ -72,7 +73,7 @@ def test_the_only_reason_not_to_type_a_block_is_a_machine_that_tests_lack() -> N
 def test_no_command_stands_in_a_block_of_another_kind() -> None:
     for page in PAGES:
         for block in blocks(page):
-            assert block.language in {"sh", "text", "toml", "python", "js", "php", "{toctree}"}, (page, block)
+            assert block.language in LANGUAGES, (page, block)
             assert block.language == "sh" or not A_COMMAND.search(block.text), (page, block)
 
 
