@@ -276,6 +276,8 @@ def _workloads_of(row: str) -> dict[str, Workload]:
         return KEYED
     if row == PROGRAM_ROW:
         return POSTED
+    if row in KEYED:
+        return {row: KEYED[row]}
     return {row: WORKLOADS[WITH_WORKERS[row][0] if row in WITH_WORKERS else row]}
 
 

@@ -215,10 +215,15 @@ def cpu_beside_control(figures: Figures) -> Table:
         for cost in (_plain, _scaled):
             before = cost(figures, "before", row, _cpu_quantity(row))
             costs = [cost(figures, system, row, _cpu_quantity(row)) for system in ("smtpraft", "control")]
-            cells += [_with_error(_ratios(each, before)) for each in costs]
+            cells += [mean_ratio(each, before) for each in costs]
         lines.append([row, *cells])
     columns = ["this build", "the control", "this build, scaled", "the control, scaled"]
     return ["CPU ÷ the other build's, ± one standard error", *columns], lines
+
+
+def mean_ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    """Return the mean of the rounds' ratios, with its standard error."""
+    return _with_error(_ratios(ours, theirs))
 
 
 def _rows_of(figures: Figures, system: str) -> list[str]:
