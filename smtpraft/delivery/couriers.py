@@ -29,12 +29,12 @@ from smtpraft.delivery.attempt import (
 )
 from smtpraft.delivery.content.text import SignAgain, examined
 from smtpraft.delivery.copies.keeper import MailboxCopies
-from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.judge.deferrals import Deferrals
 from smtpraft.delivery.judge.records import RouteRecords
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
 from smtpraft.delivery.outcomes import DeliveryMetrics
+from smtpraft.delivery.schedule.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.smtp.ownroutes import LoopingRoutes
 from smtpraft.delivery.smtp.sendas import SenderRewriter
 from smtpraft.delivery.texts.stored import StoredTexts
@@ -100,7 +100,7 @@ class WorkSource(Protocol):
     def set_aside(self, job: Job) -> None:
         """Give back a large job that has no room at its destination. It keeps its turn: see `large_mail`."""
 
-    def doubt(self, job: Job) -> None:
+    def reload(self, job: Job) -> None:
         """Give back a job whose message was not found, and have the message read again."""
 
     def conclude(
@@ -178,7 +178,7 @@ class MaildirCourier:
                 try:
                     contents.append((job, await self._source.body(job.item.info)))
                 except MessageNotFound:
-                    self._source.doubt(job)
+                    self._source.reload(job)
             await self._deposit(contents)
 
     async def _deposit(self, contents: list[tuple[Job, list[bytes]]]) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 from smtpraft.delivery.attempt import DeliveryStatus, RecipientResult
 from smtpraft.delivery.outcomes import DeliveryMetrics, Outbox, OutcomeBuilder
 from smtpraft.delivery.routes import DISCARD, Routes
-from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.spool.ends import DISCARD_REPLY
 from smtpraft.spool.types import MessageInfo
 

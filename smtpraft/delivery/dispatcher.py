@@ -20,7 +20,6 @@ from functools import partial
 from typing import Final
 
 from smtpraft.delivery.couriers import MAILDIR_THREADS, DiscardCourier, MaildirCourier, UnroutedCourier, WorkSource
-from smtpraft.delivery.destination import AWAITING_TRIAL_MAX, DestinationQueue
 from smtpraft.delivery.fairness import Flow, Turns
 from smtpraft.delivery.http.courier import HttpCourier
 from smtpraft.delivery.interfaces import LeaseHolder
@@ -28,6 +27,7 @@ from smtpraft.delivery.maildir import MaildirWriter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
 from smtpraft.delivery.reporter import Reporter
 from smtpraft.delivery.routes import RouteKind
+from smtpraft.delivery.schedule.destination import AWAITING_TRIAL_MAX, DestinationQueue
 from smtpraft.delivery.smtp.concurrency import ConnectionGrowth
 from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.network import Network

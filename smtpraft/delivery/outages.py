@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.delivery.couriers import WorkSource
-from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.outcomes import Outbox
-from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.schedule import Schedule
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 

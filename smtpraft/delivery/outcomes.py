@@ -42,10 +42,10 @@ from smtpraft.delivery.attempt import (
 )
 from smtpraft.delivery.bounce import Action
 from smtpraft.delivery.content.marks import HeaderMarks
-from smtpraft.delivery.destination import Job
 from smtpraft.delivery.loops import is_loop
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Destination, RouteKind
+from smtpraft.delivery.schedule.destination import Job
 from smtpraft.delivery.smtp.providers import TOO_MANY_HOPS
 from smtpraft.delivery.tls.requirements import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped

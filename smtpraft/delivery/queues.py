@@ -15,7 +15,6 @@ from typing import Final
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import canonical_domain
 from smtpraft.delivery.couriers import MAILDIR_THREADS
-from smtpraft.delivery.destination import PROBE_S_MIN, DestinationQueue
 from smtpraft.delivery.dispatcher import COURIERS_MAX
 from smtpraft.delivery.fairness import Shares
 from smtpraft.delivery.http.connection import ProgramConnector
@@ -23,7 +22,8 @@ from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
 from smtpraft.delivery.rate_limits import Limits, Pace
 from smtpraft.delivery.routes import DISCARD, NO_ROUTE, Destination, RouteKind, Routes
-from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.schedule.destination import PROBE_S_MIN, DestinationQueue
+from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.ownroutes import marking

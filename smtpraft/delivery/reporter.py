@@ -26,7 +26,6 @@ from smtpraft.delivery.addresses import canonical_domain, split
 from smtpraft.delivery.attempt import NO_HOST, DeliveryStatus, RecipientResult, RemoteHost, Reply, TextUnavailable
 from smtpraft.delivery.bounce_recipients import Addressing, Letter
 from smtpraft.delivery.couriers import Answered, WorkSource
-from smtpraft.delivery.destination import Job
 from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
 from smtpraft.delivery.outcomes import (
     UNREPORTED_MAX,
@@ -38,7 +37,8 @@ from smtpraft.delivery.outcomes import (
     notification,
 )
 from smtpraft.delivery.routes import RouteKind
-from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.schedule.destination import Job
+from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.delivery.texts.parts import QueueUnreadable
 from smtpraft.runtime.cache import put_bounded
 from smtpraft.runtime.sandbox import StepFailed
@@ -249,7 +249,7 @@ class Reporter:
             try:
                 content = [await text.beginning()]
             except MessageNotFound:
-                self._source.doubt(job)
+                self._source.reload(job)
                 return
             except TextUnavailable:
                 self._source.put_back(job)

@@ -12,8 +12,8 @@ from prometheus_client.utils import floatToGoString
 from smtpraft.admin.metrics import counter, gauge, labelled
 from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.node import Node
-from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.outcomes import DeliveryMetrics
+from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.policy.limits.node import LimitCounts
 from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.runtime.counters import exported

@@ -14,8 +14,8 @@ from typing import Final
 from smtpraft.admin import overview
 from smtpraft.admin.troubles.condition import NodeCondition
 from smtpraft.cluster.base.queries import NoArguments
-from smtpraft.delivery import destination
 from smtpraft.delivery.delivery import Delivery
+from smtpraft.delivery.schedule import destination
 from smtpraft.node.monitoring import monitoring
 from smtpraft.node.monitoring.condition import OwnCondition
 from smtpraft.spool.client import SpoolClient

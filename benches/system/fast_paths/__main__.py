@@ -1,8 +1,8 @@
 """Switches one fast path off at a time, and compares each such build with the unchanged one. Needs root.
 
 A path earns its place if, without it, a row needs more than 1.05 times the CPU time, or the single message more than
-1.05 times the time. All builds take the same load in turn. The control is the unchanged build once more, so its distance
-from 1 is the noise.
+1.05 times the time. All builds take the same load in turn. The control is the unchanged build once more, so its
+distance from 1 is the noise.
 """
 
 from __future__ import annotations

@@ -19,9 +19,9 @@ from typing import Final, NamedTuple
 from smtpraft.delivery.copies.files import StoreDelivery, delivery_record, text_record
 from smtpraft.delivery.copies.folder import CopyDraft, CopyFolder, FolderUsage, MissingCopies, ShortCopy
 from smtpraft.delivery.copies.thread import DiskThread
-from smtpraft.delivery.destination import Job
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.routes import Destination, RouteKind
+from smtpraft.delivery.schedule.destination import Job
 from smtpraft.errors import SmtpRaftError
 from smtpraft.features import Feature
 from smtpraft.runtime.tasks import Tasks

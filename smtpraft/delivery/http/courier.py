@@ -17,9 +17,9 @@ from smtpraft.delivery.attempt import (
     failed,
 )
 from smtpraft.delivery.couriers import Answered
-from smtpraft.delivery.destination import Job
 from smtpraft.delivery.http.connection import HttpConnection
 from smtpraft.delivery.http.request import next_group
+from smtpraft.delivery.schedule.destination import Job
 from smtpraft.delivery.smtp.attempt_text import AttemptText
 from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.pipeline import Attempt

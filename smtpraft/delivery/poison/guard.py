@@ -27,10 +27,10 @@ from collections.abc import Callable, Coroutine
 from typing import Final
 
 from smtpraft.delivery.couriers import KILLED, WorkSource
-from smtpraft.delivery.destination import Item, Job
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.poison.trial_run import rehearsal
 from smtpraft.delivery.routes import RouteKind
+from smtpraft.delivery.schedule.destination import Item, Job
 from smtpraft.delivery.smtp.network import Network
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.features import Feature
@@ -105,7 +105,7 @@ class PoisonGuard:
             await self._run_trial(job)
             item.passed_trial = True
         except MessageNotFound:
-            give_back = self._source.doubt
+            give_back = self._source.reload
         except StepKilled as error:
             _log_kill(job, error)
             give_back = self._defer

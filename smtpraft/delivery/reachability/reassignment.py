@@ -34,12 +34,12 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.attempt import RecipientResult
-from smtpraft.delivery.destination import DestinationQueue, Job, Outage
 from smtpraft.delivery.interfaces import MailQueue, Peers
 from smtpraft.delivery.outages import Outages
 from smtpraft.delivery.reachability.probes import PROBE, PROBE_S, Finding, ProbeRequest, ProbeResult, SessionProber
 from smtpraft.delivery.routes import Destination
-from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.schedule.destination import DestinationQueue, Job, Outage
+from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.delivery.smtp.watchdog import SMTP_PERIOD_S
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
 from smtpraft.features import Feature

@@ -8,7 +8,7 @@ from smtpraft.delivery.attempt import Undeliverable
 from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.copies.keeper import SHORT_BYTES_MAX
 from smtpraft.delivery.couriers import WorkSource
-from smtpraft.delivery.destination import Job
+from smtpraft.delivery.schedule.destination import Job
 from smtpraft.delivery.smtp.pipeline import Attempt
 from smtpraft.delivery.smtp.sendas import HEADER_TOO_LONG
 from smtpraft.delivery.texts.stored import StoredText

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from smtpraft.delivery.destination import DestinationQueue
+from smtpraft.delivery.schedule.destination import DestinationQueue
 
 WAIT_S: Final = 0.25  # about what it takes to open a session across a continent
 

@@ -25,11 +25,11 @@ from smtpraft.delivery.attempt import (
     Undeliverable,
 )
 from smtpraft.delivery.couriers import INTERNAL_ERROR, KILLED, Answered, WorkSource
-from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.fairness import NOTIFICATIONS
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
-from smtpraft.delivery.large_mail import LARGE_BYTES
+from smtpraft.delivery.schedule.destination import DestinationQueue, FailureEffect, Job
+from smtpraft.delivery.schedule.large_mail import LARGE_BYTES
 from smtpraft.delivery.smtp.attempt_text import AttemptText
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.fallback import ServerFallback
@@ -284,7 +284,7 @@ class SmtpCourier:
         if answered:
             self._source.conclude(job, answered, text.content, self._peer, self._loop.time() - started)
         elif is_missing and not job.reported:
-            self._source.doubt(job)
+            self._source.reload(job)
         else:
             self._source.put_back(job, first=crowded)
         text.close()

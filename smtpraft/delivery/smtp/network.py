@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.couriers import WorkSource
-from smtpraft.delivery.destination import DestinationQueue
+from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.delivery.smtp.session import Timeouts

@@ -36,11 +36,11 @@ from smtpraft.cluster.base.queries import NO_ARGUMENTS, NoArguments
 from smtpraft.cluster.base.repairs import ErasureReport, StateReport
 from smtpraft.config import configured_filters
 from smtpraft.delivery.attempt import FailureScope, RecipientResult
-from smtpraft.delivery.destination import DestinationQueue, Outage
 from smtpraft.delivery.judge.replies import Words, is_listed, is_untried, words_of
 from smtpraft.delivery.judge.tallies import Tally
 from smtpraft.delivery.judge.troubles import NO_REPLY, RouteTrouble
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
+from smtpraft.delivery.schedule.destination import DestinationQueue, Outage
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.session import STARTTLS
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS

@@ -25,8 +25,8 @@ def wait_until(rig: DeliveryRig, number: int, in_ms: int) -> None:
 
 async def test_a_start_reads_no_more_than_memory_holds(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
     """All that a queue of a million holds would be half a minute of a core, taken from the mail that comes in."""
-    monkeypatch.setattr("smtpraft.delivery.schedule.SEARCH_MESSAGES", 50)
-    monkeypatch.setattr("smtpraft.delivery.schedule.LOOK_SHARE", 10_000)
+    monkeypatch.setattr("smtpraft.delivery.schedule.paging.SEARCH_MESSAGES", 50)
+    monkeypatch.setattr("smtpraft.delivery.schedule.paging.SCAN_PAUSE_FACTOR", 10_000)
     for number in range(5000):
         rig.queue.accept([f"u{number}@example.org"], silent=True)
     async with (
@@ -55,7 +55,7 @@ async def test_one_pass_of_the_loop_handles_a_bounded_number_of_recipients(
     rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """A pass that takes 0.15 s on the leader causes an election."""
-    monkeypatch.setattr("smtpraft.delivery.destination.KEEP_WAITING_S", 0.5)
+    monkeypatch.setattr("smtpraft.delivery.schedule.destination.KEEP_WAITING_S", 0.5)
     for _ in range(8):
         rig.queue.accept([f"u{number}@example.org" for number in range(500)], silent=True)
     async with rig.deliver(("*", f"smtp://127.0.0.1:{reserved_port()}"), retry_s=[60.0]) as delivery:
@@ -70,7 +70,7 @@ async def test_one_pass_of_the_loop_handles_a_bounded_number_of_recipients(
 async def test_mail_behind_a_long_queue_for_another_destination_is_found(
     rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("smtpraft.delivery.schedule.SEARCH_MESSAGES", 50)
+    monkeypatch.setattr("smtpraft.delivery.schedule.paging.SEARCH_MESSAGES", 50)
     for number in range(1500):
         rig.queue.accept([f"u{number}@slow.example"], silent=True)
     for number in range(3):

@@ -18,10 +18,10 @@ from msgspec.structs import replace as replace_fields
 
 from smtpraft.config import RouteSettings
 from smtpraft.delivery import couriers, dispatcher, queues
-from smtpraft.delivery.destination import AWAITING_TRIAL_MAX
 from smtpraft.delivery.internet.sites import Sites
 from smtpraft.delivery.poison.guard import PoisonGuard
 from smtpraft.delivery.routes import routes_of
+from smtpraft.delivery.schedule.destination import AWAITING_TRIAL_MAX
 from smtpraft.delivery.smtp import courier, pipeline
 from smtpraft.delivery.texts import memory, parts, stored
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind

@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft import compiled
 from smtpraft.delivery import laststep, outcomes
-from smtpraft.delivery.schedule import FAST_RECIPIENTS
+from smtpraft.delivery.schedule.fast_jobs import FAST_RECIPIENTS
 from smtpraft.spool.types import MessageInfo
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import DeliveryRig

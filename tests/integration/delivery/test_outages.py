@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from smtpraft.delivery.large_mail import SPARE_CONNECTIONS
+from smtpraft.delivery.schedule.large_mail import SPARE_CONNECTIONS
 from smtpraft.spool.types import RecipientState
 from tests.rig.parts.delivery import A, DeliveryRig
 from tests.rig.ports import reserved_port
@@ -48,8 +48,8 @@ async def test_a_hanging_destination_does_not_stall_the_others(rig: DeliveryRig)
 async def test_mail_for_a_destination_long_dead_goes_back_to_its_schedule(
     rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("smtpraft.delivery.destination.KEEP_WAITING_S", 0.1)
-    monkeypatch.setattr("smtpraft.delivery.destination.PROBE_S_MIN", 0.15)
+    monkeypatch.setattr("smtpraft.delivery.schedule.destination.KEEP_WAITING_S", 0.1)
+    monkeypatch.setattr("smtpraft.delivery.schedule.destination.PROBE_S_MIN", 0.15)
     async with rig.deliver(("*", f"smtp://127.0.0.1:{reserved_port()}"), retry_s=[60.0]) as delivery:
         infos = [rig.queue.accept([A]) for _ in range(300)]
         await rig.queue.wait(lambda: all(i.recipients[0].attempts == 1 for i in rig.queue.infos.values()))

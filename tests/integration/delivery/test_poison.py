@@ -8,8 +8,8 @@ import pytest
 
 from smtpraft.delivery import bounce
 from smtpraft.delivery.content.lines import PiecewiseSurvey
-from smtpraft.delivery.destination import AWAITING_TRIAL_MAX
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, OutcomeBuilder
+from smtpraft.delivery.schedule.destination import AWAITING_TRIAL_MAX
 from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox, StepFailed, StepKilled

@@ -292,8 +292,8 @@ CLUSTER: Final = (
     ),
     Bug(
         "a message is sent again before its report is answered",
-        "delivery/schedule.py",
-        "            if job.state not in IN_PROGRESS or job.state is _COUNTED:\n",
+        "delivery/schedule/schedule.py",
+        "            if job.state not in IN_PROGRESS or job.state is _COMMITTED:\n",
         "            if True:\n",
         needs="exile",
     ),

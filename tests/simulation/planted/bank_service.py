@@ -236,7 +236,7 @@ SERVICE: Final = (
         "a revision leaves the old routes in use",
         "delivery/delivery.py",
         "self._schedule.reroute(routes, ",
-        "self._schedule.reroute(routes if is_first else self._schedule._routes, ",
+        "self._schedule.reroute(routes if is_first else self._schedule._memory.routes, ",
         needs="document",
     ),
     Bug(

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from smtpraft.config import RouteSettings
-from smtpraft.delivery import schedule as schedule_module
-from smtpraft.delivery.backlog import ById, ByNumber, ByTime, Search
-from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.schedule import paging
+from smtpraft.delivery.schedule.backlog import ById, ByNumber, ByTime, Search
+from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.spool import types as spool
 from smtpraft.spool.types import (
     Changes,
@@ -84,6 +84,12 @@ def answer(plan: Schedule, job: Job, *, counted: bool) -> bool:
     return plan.answered(job, job.outcome, counted)
 
 
+def end_search(plan: Schedule, search: Search, infos: list[MessageInfo], now_ms: int, took_ms: int) -> None:
+    """Take the whole result of a search, as `QueueLoader` does."""
+    plan.load_found(search, infos, now_ms)
+    plan.paging.end_search(search, infos, now_ms, took_ms)
+
+
 def found_by(search: Search, infos: list[MessageInfo]) -> list[MessageInfo]:
     """Answer as the replicated queue would."""
     match search:
@@ -91,9 +97,7 @@ def found_by(search: Search, infos: list[MessageInfo]) -> list[MessageInfo]:
             return [info for info in infos if number_of(info.id) in search.numbers]
         case ByTime(after, until_ms, limit):
             keys = {(info.next_attempt_ms, number_of(info.id)): info for info in infos if info.next_attempt_ms}
-            return [keys[key] for key in sorted(keys) if after < key and key[0] <= until_ms][
-                : schedule_module.SEARCH_MESSAGES
-            ]
+            return [keys[key] for key in sorted(keys) if after < key and key[0] <= until_ms][: paging.SEARCH_MESSAGES]
         case ById(number, due_by_ms, limit):
             found = [i for i in infos if number_of(i.id) > number and i.next_attempt_ms <= due_by_ms]
             return sorted(found, key=lambda info: info.id)[:limit]
@@ -154,7 +158,7 @@ class World:
     def resync_all(self) -> None:
         def hear() -> None:
             self.plan.change(Changes(0, resync=True), self.now_ms)
-            self.doubted += self.plan.unsure
+            self.doubted += self.plan.stale_messages
 
         self.mail.append(hear)
 
@@ -190,7 +194,7 @@ class World:
             self.plan.put_back(job, self.now_ms, first=True)
             return
         if self.random.random() < 0.05:
-            self.plan.doubt(job)
+            self.plan.reload(job)
             self.doubted.append(job.item.info.id)
             return
         for recipient in job.recipients:
@@ -263,11 +267,11 @@ class World:
         if self.doubted and self.reading is None:
             name = self.doubted.pop()
             info = self.infos.get(name)
-            self.plan.begin_reading()
+            self.plan.read.begin()
             for _ in range(0 if self.quiet else self.random.randint(0, 3)):
                 self.random.choice([self.hear, self.move, self.delete])()
             self.catch_up()
-            if not self.plan.end_rereading(name, info, self.now_ms):
+            if not self.plan.end_reload(name, info, self.now_ms):
                 self.doubted.append(name)
 
     def read(self) -> None:
@@ -281,12 +285,12 @@ class World:
                 return
             (search, found), self.reading = self.reading, None
             if self.random.random() < 0.1 and not self.quiet:
-                self.plan.give_up_search(search)
+                self.plan.paging.give_up_search(search)
             else:
-                self.plan.end_search(search, found, self.now_ms, self.random.choice([0, 20]))
+                end_search(self.plan, search, found, self.now_ms, self.random.choice([0, 20]))
             return
         self.told_before = self.heard + len(self.mail) - self.random.randint(0, 1)
-        search = self.plan.begin_search(self.now_ms)
+        search = self.plan.paging.begin_search(self.now_ms)
         if search is not None:
             mine = [info for info in self.infos.values() if info.owner == ME and not info.held]
             self.reading = search, found_by(search, mine)

@@ -12,11 +12,11 @@ import pytest
 
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.attempt import DeliveryStatus, RecipientResult, RemoteHost
-from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.outcomes import DeliveryMetrics, OutcomeBuilder, notification
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Routes, parse_destination
-from smtpraft.delivery.schedule import ATTEMPT_RECIPIENTS_MAX, Schedule
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.schedule import ATTEMPT_RECIPIENTS_MAX, Schedule
 from smtpraft.spool import commands
 from smtpraft.spool.reports import COMMAND_BYTES_MAX
 from smtpraft.spool.types import CHUNK_BYTES, MessageInfo, Recipient, RecipientState, message_id

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from smtpraft.delivery.destination import DestinationQueue, Item, Job, Ready
 from smtpraft.delivery.routes import DISCARD
+from smtpraft.delivery.schedule.destination import DestinationQueue, Item, Job, Ready
 
 from .schedules import message
 

@@ -7,9 +7,9 @@ import random
 import pytest
 
 from smtpraft.delivery.attempt import FailureScope, deferred
-from smtpraft.delivery.destination import KEEP_WAITING_S, DestinationQueue, FailureEffect
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import parse_destination
+from smtpraft.delivery.schedule.destination import KEEP_WAITING_S, DestinationQueue, FailureEffect
 from smtpraft.delivery.smtp.login import AUTH
 
 REFUSED = deferred("4.4.1", "connect to x: refused")

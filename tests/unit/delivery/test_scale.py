@@ -8,12 +8,13 @@ from collections.abc import Callable
 import pytest
 
 from smtpraft.config import RouteSettings
-from smtpraft.delivery.backlog import ByNumber
-from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.schedule.backlog import ByNumber
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.spool.types import Changes, number_of
 from tests.rig import long_forms
+from tests.unit.delivery.schedules import end_search
 
 from .schedules import ME, answer, message, outcome
 
@@ -43,9 +44,9 @@ def cost(destinations: int, messages: int, loaded_max: int) -> float:
                     plan.change(Changes(1, done=(job.item.info.id,)), now_ms)
                     answer(plan, job, counted=True)
                     served += 1
-            while (search := plan.begin_search(now_ms)) is not None:
+            while (search := plan.paging.begin_search(now_ms)) is not None:
                 assert isinstance(search, ByNumber)
-                plan.end_search(search, [numbered[number] for number in search.numbers], now_ms, 0)
+                end_search(plan, search, [numbered[number] for number in search.numbers], now_ms, 0)
             now_ms += 100
 
     return lines_run(serve) / len(infos)

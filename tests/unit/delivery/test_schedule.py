@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.config import RouteSettings
-from smtpraft.delivery import backlog as backlog_module
-from smtpraft.delivery import schedule as schedule_module
-from smtpraft.delivery.backlog import ById, ByNumber, ByTime
-from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.schedule import backlog as backlog_module
+from smtpraft.delivery.schedule import paging
+from smtpraft.delivery.schedule.backlog import ById, ByNumber, ByTime
+from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.spool import types as spool
 from smtpraft.spool.types import (
     Changes,
@@ -21,12 +21,23 @@ from smtpraft.spool.types import (
     number_of,
 )
 from tests.rig import long_forms
-from tests.unit.delivery.schedules import ME, OTHER, World, answer, found_by, message, outcome, schedule, take
+from tests.unit.delivery.schedules import (
+    ME,
+    OTHER,
+    World,
+    answer,
+    end_search,
+    found_by,
+    message,
+    outcome,
+    schedule,
+    take,
+)
 
 
 def reread(plan: Schedule, info: MessageInfo) -> None:
-    plan.begin_reading()
-    assert plan.end_rereading(info.id, info, 0)
+    plan.read.begin()
+    assert plan.end_reload(info.id, info, 0)
 
 
 def is_current(job: Job) -> bool:
@@ -132,7 +143,7 @@ def test_a_message_that_is_there_and_has_no_body_is_not_tried_in_a_loop() -> Non
     plan.change(Changes(1, accepted=(message(1),)), 0)
     job = take(plan)
     assert job is not None
-    plan.doubt(job)
+    plan.reload(job)
     reread(plan, message(1))
     assert take(plan) is None
     assert plan.next_due_ms(0) == 10_000
@@ -163,12 +174,12 @@ def test_a_message_not_reloaded_after_a_resync_is_dropped() -> None:
     plan.change(Changes(2, resync=True), 0)
     assert not busy.current
     assert take(plan) is None
-    assert plan.unsure == [message_id(1)]
-    plan.begin_reading()
-    assert plan.end_rereading(message_id(1), None, 0)
-    search = plan.begin_search(0)
+    assert plan.stale_messages == [message_id(1)]
+    plan.read.begin()
+    assert plan.end_reload(message_id(1), None, 0)
+    search = plan.paging.begin_search(0)
     assert isinstance(search, ById)
-    plan.end_search(search, [message(2)], 0, 0)
+    end_search(plan, search, [message(2)], 0, 0)
     assert not busy.current
     plan.put_back(busy, 0)
     job = take(plan)
@@ -180,10 +191,10 @@ def test_a_message_not_reloaded_after_a_resync_is_dropped() -> None:
 def test_a_change_during_a_read_is_newer_than_the_read() -> None:
     plan = schedule()
     plan.forget_all(0)
-    search = plan.begin_search(0)
+    search = plan.paging.begin_search(0)
     assert search is not None
     plan.change(Changes(1, done=(message_id(1),), deferred=(message(2, due_ms=900, attempts=1),)), 0)
-    plan.end_search(search, [message(1), message(2), message(3)], 0, 0)
+    end_search(plan, search, [message(1), message(2), message(3)], 0, 0)
     job = take(plan)
     assert job is not None
     assert job.item.info.id == message_id(3)
@@ -199,8 +210,8 @@ def test_waiting_mail_gives_way_to_mail_that_is_due() -> None:
     assert plan.loaded <= 8
     assert take(plan) is not None
     assert plan.next_due_ms(0) == 1000
-    assert not plan.wants_search(999)
-    search = plan.begin_search(1000)
+    assert not plan.paging.wants_search(999)
+    search = plan.paging.begin_search(1000)
     assert isinstance(search, ByTime)
     assert search.after < (1000, number_of(message_id(1)))
 
@@ -221,7 +232,7 @@ def test_one_eviction_takes_only_the_thousand_recipients_that_are_due_last() -> 
     assert plan.loaded == 3001
     assert plan.backlog.horizon == (2001, number_of(message_id(2001)) - 1)
     plan.load(message(3003, *[f"u{n}@example.org" for n in range(1000)]), 0)
-    assert (plan.loaded, plan.backlog.noted) == (3001, 1), "the next eviction comes in a later pass"
+    assert (plan.loaded, plan.backlog.spilled_count) == (3001, 1), "the next eviction comes in a later pass"
 
 
 def test_a_refill_makes_room_for_a_message_that_needs_more_than_one_eviction() -> None:
@@ -231,11 +242,11 @@ def test_a_refill_makes_room_for_a_message_that_needs_more_than_one_eviction() -
     for i, count in ((46, 1500), (47, 1000)):
         plan.load(message(i, *["a@one.example"] * count), 0)
     plan.load(large := message(48, *["b@example.org"] * 2000), 0)
-    assert (plan.loaded, plan.backlog.noted) == (6000, 1)
-    search = plan.begin_search(100)
+    assert (plan.loaded, plan.backlog.spilled_count) == (6000, 1)
+    search = plan.paging.begin_search(100)
     assert isinstance(search, ByNumber)
-    plan.end_search(search, [large], 101, 1)
-    assert (plan.loaded, plan.backlog.noted) == (6000, 0)
+    end_search(plan, search, [large], 101, 1)
+    assert (plan.loaded, plan.backlog.spilled_count) == (6000, 0)
 
 
 def test_deferred_mail_beyond_memory_is_loaded_when_due() -> None:
@@ -246,10 +257,10 @@ def test_deferred_mail_beyond_memory_is_loaded_when_due() -> None:
     assert plan.loaded <= 8
     served = []
     for now_ms in range(1000, 21_000, 1000):
-        while (search := plan.begin_search(now_ms)) is not None:
+        while (search := plan.paging.begin_search(now_ms)) is not None:
             assert isinstance(search, ByTime)
             found = [i for i in waiting if search.after < (i.next_attempt_ms, number_of(i.id))]
-            plan.end_search(search, [i for i in found if i.next_attempt_ms <= search.until_ms], now_ms, 0)
+            end_search(plan, search, [i for i in found if i.next_attempt_ms <= search.until_ms], now_ms, 0)
         plan.promote_due(now_ms)
         while (job := take(plan, now_ms)) is not None:
             served.append(job.item.info.id)
@@ -298,9 +309,9 @@ def test_a_destination_gets_its_evicted_messages_in_order() -> None:
         served.append(job.item.info.id)
         plan.change(Changes(1, done=(job.item.info.id,)), 0)
         plan.put_back(job, 0)
-        while (search := plan.begin_search(0)) is not None:
+        while (search := plan.paging.begin_search(0)) is not None:
             assert isinstance(search, ByNumber)
-            plan.end_search(search, [infos[number] for number in search.numbers], 0, 0)
+            end_search(plan, search, [infos[number] for number in search.numbers], 0, 0)
     assert served == [info.id for info in infos.values()]
 
 
@@ -318,8 +329,8 @@ def test_silent_destinations_that_fill_memory_leave_room_for_those_that_serve() 
     served: dict[DestinationQueue, list[MessageId]] = {}
     now_ms = 0
     while now_ms < 10_000 and sum(map(len, served.values())) < 5 * 40:
-        if (search := plan.begin_search(now_ms)) is not None:
-            plan.end_search(search, found_by(search, list(infos.values())), now_ms, 1)
+        if (search := plan.paging.begin_search(now_ms)) is not None:
+            end_search(plan, search, found_by(search, list(infos.values())), now_ms, 1)
         queues = list(plan.queues.values())
         for queue in queues[:40]:
             if queue not in hanging and plan.take(queue, now_ms) is not None:
@@ -364,10 +375,10 @@ def test_a_message_held_and_released_while_its_result_is_on_its_way_is_not_sent_
 def test_a_resync_makes_every_read_that_is_under_way_worthless() -> None:
     plan = schedule()
     plan.forget_all(0)
-    search = plan.begin_search(0)
+    search = plan.paging.begin_search(0)
     assert search is not None
     plan.change(Changes(1, resync=True), 0)
-    plan.end_search(search, [message(1)], 0, 0)
+    end_search(plan, search, [message(1)], 0, 0)
     assert take(plan) is None
 
 
@@ -378,12 +389,12 @@ def test_a_message_that_moved_away_while_it_was_read_again_stays_away() -> None:
     assert job is not None
     plan.reported(job, outcome(job))
     assert answer(plan, job, counted=False)
-    plan.begin_reading()
+    plan.read.begin()
     plan.change(Changes(2, moved_away=(message_id(1),)), 0)
-    assert not plan.end_rereading(message_id(1), message(1), 0)
+    assert not plan.end_reload(message_id(1), message(1), 0)
     assert take(plan) is None
-    plan.begin_reading()
-    assert plan.end_rereading(message_id(1), message(1, owner=OTHER, epoch=2), 0)
+    plan.read.begin()
+    assert plan.end_reload(message_id(1), message(1, owner=OTHER, epoch=2), 0)
     assert len(plan) == 0
 
 
@@ -391,10 +402,10 @@ def test_a_message_that_moved_away_while_it_was_read_again_stays_away() -> None:
 def test_no_sequence_of_events_duplicates_or_loses_a_message(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Invariant: while a result of ours is on its way, its recipient is not tried; in the end nothing is left."""
     world = World(seed)
-    monkeypatch.setattr(schedule_module, "SEARCH_MESSAGES", world.random.choice([2, 5, 256]))
+    monkeypatch.setattr(paging, "SEARCH_MESSAGES", world.random.choice([2, 5, 256]))
     noted_max = world.random.choice([3, 10, 1000])
-    monkeypatch.setattr(schedule_module, "NOTED_MAX", noted_max)
-    monkeypatch.setattr(backlog_module, "NOTED_MAX", noted_max)
+    monkeypatch.setattr(paging, "SPILLED_MAX", noted_max)
+    monkeypatch.setattr(backlog_module, "SPILLED_MAX", noted_max)
     steps = [
         world.accept,
         world.take,
@@ -481,12 +492,12 @@ def test_a_message_that_is_noted_at_commit_and_read_too_early_comes_back_with_it
     older = tuple(message(number) for number in range(1, 9))
     plan.change(Changes(8, accepted=older), 0)
     plan.load_committed([message(9)], 0)
-    assert plan.backlog.noted == 1
+    assert plan.backlog.spilled_count == 1
     for _ in older:
         assert take(plan) is not None
-    search = plan.begin_search(0)
+    search = plan.paging.begin_search(0)
     assert search is not None
-    plan.end_search(search, [], 0, 0)
+    end_search(plan, search, [], 0, 0)
     plan.change(Changes(9, accepted=(message(9),)), 0)
     job = take(plan)
     assert job is not None
@@ -514,8 +525,8 @@ def test_a_foreseen_message_that_a_read_does_not_find_comes_back_with_its_change
     job = take(plan)
     assert job is not None
     plan.change(Changes(5, resync=True), 0)
-    plan.begin_reading()
-    assert plan.end_rereading(message_id(1), None, 0)
+    plan.read.begin()
+    assert plan.end_reload(message_id(1), None, 0)
     assert not is_current(job)
     plan.put_back(job, 0)
     assert len(plan) == 0

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from smtpraft.delivery.backlog import LINES_MAX, OTHERS, Backlog
-from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.routes import DISCARD
+from smtpraft.delivery.schedule.backlog import OTHERS, SENDERS_MAX, Backlog
+from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.streams import OTHER_WORDS, WORDS_MAX, StreamWords
 from smtpraft.spool.types import Changes
 from tests.rig.parts.fake_queue import Committed
@@ -41,13 +41,13 @@ def test_own_mail_has_the_first_word_of_its_envelope_sender(login: str, address:
     assert words.of_fast(Committed(info), login or address, sender) == expected
 
 
-def test_the_words_of_a_sender_count_as_one_towards_the_lines_of_a_destination() -> None:
+def test_the_words_of_a_sender_count_as_one_towards_the_backlogs_of_a_destination() -> None:
     backlog, queue = Backlog(), DestinationQueue(DISCARD, connections_max=1, probe_s=60, jitter=lambda: 1.0)
     streams = [("shop", f"word{number}") for number in range(100)]
-    streams += [(f"user{number}", "anna") for number in range(LINES_MAX)]
+    streams += [(f"user{number}", "anna") for number in range(SENDERS_MAX)]
     for number, stream in enumerate(streams, start=1):
-        backlog.note(message(number), stream, 1, [queue], 0)
-    lines = [stream for _, stream in backlog.lines(queue)]
+        backlog.spill(message(number), stream, 1, [queue], 0)
+    lines = [stream for _, stream in backlog.keys_at(queue)]
     assert lines == [*streams[:WORDS_MAX], ("shop", OTHER_WORDS), *streams[100:-1], (OTHERS, "")]
     assert backlog.count(queue) == len(streams)
 
@@ -58,7 +58,7 @@ def test_a_reset_displaces_the_newest_message_of_a_newsletter_that_fills_their_s
     news = replace(message(1, *addresses), auth="shop", sender="news@example.org")
     reset = replace(message(2, "ann@example.org"), auth="shop", sender="accounts@example.org")
     plan.change(Changes(2, accepted=(news, reset)), 0)
-    assert (plan.loaded, plan.backlog.noted) == (1, 1)
+    assert (plan.loaded, plan.backlog.spilled_count) == (1, 1)
     job = take(plan)
     assert job is not None
     assert job.item.info is reset

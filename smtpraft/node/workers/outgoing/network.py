@@ -18,7 +18,7 @@ import msgspec
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, deferred
 from smtpraft.delivery.couriers import WorkSource
-from smtpraft.delivery.destination import DestinationQueue
+from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.login import Login

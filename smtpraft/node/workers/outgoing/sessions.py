@@ -17,7 +17,7 @@ import msgspec
 from smtpraft.delivery.attempt import OutgoingMail, RecipientResult, RemoteHost
 from smtpraft.delivery.content.text import Form
 from smtpraft.delivery.couriers import Answered, WorkSource
-from smtpraft.delivery.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue, Job
 from smtpraft.delivery.smtp.attempt_text import AttemptText
 from smtpraft.delivery.smtp.client import SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.courier import SmtpCourier

@@ -19,7 +19,7 @@ from smtpraft.cluster.node import Node
 from smtpraft.config import Config, ConfigError, DeliverySettings, SmtpSettings
 from smtpraft.control.vault import LEAST_COST, Vault
 from smtpraft.delivery import Delivery
-from smtpraft.delivery.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue, Job
 from smtpraft.delivery.services import DeliveryServices
 from smtpraft.errors import Stopped
 from smtpraft.node.document.files import with_placeholders

@@ -10,14 +10,14 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from smtpraft.delivery.backlog import ById, ByNumber, ByTime
 from smtpraft.delivery.interfaces import MailQueue
-from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.schedule.backlog import ById, ByNumber, ByTime
+from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.errors import Stopped
 from smtpraft.spool.types import MessageId, id_of_number
 from smtpraft.types import NodeId
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.delivery.reader")
 
 READ_AGAIN_S: Final = 1.0
 LOAD_AT_ONCE: Final = 1000  # recipients; a whole page of mailing-list mail would delay the heartbeats
@@ -32,7 +32,7 @@ class QueueLoader:
         self._schedule = schedule
         self._loaded = loaded
         self._wanted = asyncio.Event()
-        self._to_reread: dict[MessageId, None] = {}
+        self._to_reload: dict[MessageId, None] = {}
         self._resync = False
 
     def resync(self) -> None:
@@ -40,9 +40,9 @@ class QueueLoader:
         self._resync = True
         self._wanted.set()
 
-    def doubt(self, message: MessageId) -> None:
+    def reload(self, message: MessageId) -> None:
         """Have `message` read again."""
-        self._to_reread[message] = None
+        self._to_reload[message] = None
         self._wanted.set()
 
     def go_on(self) -> None:
@@ -59,9 +59,9 @@ class QueueLoader:
             try:
                 if self._resync:
                     self._resync = False
-                    self._to_reread.update(dict.fromkeys(self._schedule.unsure))
-                while self._to_reread:
-                    await self._reread(next(iter(self._to_reread)))
+                    self._to_reload.update(dict.fromkeys(self._schedule.stale_messages))
+                while self._to_reload:
+                    await self._read_one(next(iter(self._to_reload)))
                 await self._search()
             except Stopped:
                 return
@@ -71,21 +71,21 @@ class QueueLoader:
                 self._wanted.set()
             self._loaded()  # this also asks for the next read
 
-    async def _reread(self, message: MessageId) -> None:
-        self._schedule.begin_reading()
+    async def _read_one(self, message: MessageId) -> None:
+        self._schedule.read.begin()
         info = None
         try:
             info = await self._client.get(message, linearizable=False)
         except BaseException:
-            self._schedule.end_reading()
+            self._schedule.read.end()
             raise
-        if self._schedule.end_rereading(message, info, self._client.now_ms()):
-            self._to_reread.pop(message, None)
+        if self._schedule.end_reload(message, info, self._client.now_ms()):
+            self._to_reload.pop(message, None)
 
     async def _search(self) -> None:
         """Read one page of what `Schedule` wants next."""
         schedule, client = self._schedule, self._client
-        search = schedule.begin_search(client.now_ms())
+        search = schedule.paging.begin_search(client.now_ms())
         if search is None:
             return
         began_ms = client.now_ms()
@@ -106,7 +106,9 @@ class QueueLoader:
                     start, recipients = end, 0
                     await asyncio.sleep(0)
                 recipients += len(info.recipients)
-            schedule.end_search(search, infos, client.now_ms(), took_ms)
+            now_ms = client.now_ms()
+            schedule.load_found(search, infos[start:], now_ms)
+            schedule.paging.end_search(search, infos, now_ms, took_ms)
         except BaseException:
-            schedule.give_up_search(search)
+            schedule.paging.give_up_search(search)
             raise

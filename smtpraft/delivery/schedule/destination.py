@@ -1,28 +1,26 @@
-"""The state of one destination: its due jobs, their order, and whether it is up. No I/O.
+"""A destination's state, and its jobs. No I/O.
 
 A message in memory is an `Item`. Its recipients at one destination are a `Job` in that destination's
-`DestinationQueue`.
+`DestinationQueue`. The three classes refer to each other.
 """
 
 from __future__ import annotations
 
 import enum
-import heapq
-import itertools
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smtpraft.delivery.attempt import FailureScope, RecipientResult
-from smtpraft.delivery.fairness import NOTIFICATIONS, Shares, sender_of
+from smtpraft.delivery.fairness import Shares, sender_of
 from smtpraft.delivery.judge.blame import Evidence
-from smtpraft.delivery.large_mail import LargeMail
 from smtpraft.delivery.rate_limits import Pace
 from smtpraft.delivery.routes import Destination
+from smtpraft.delivery.schedule.large_mail import LargeMail
+from smtpraft.delivery.schedule.ready import Ready
 from smtpraft.delivery.smtp.login import AUTH
 from smtpraft.delivery.smtp.servers import ServerSet, servers_of
-from smtpraft.delivery.streams import NO_WORD, Stream, place_of
+from smtpraft.delivery.streams import NO_WORD, Stream
 from smtpraft.spool.types import Announced, MessageId, MessageInfo, Recipient, Reportable
 
 PROBE_S_MIN: Final = 1.0
@@ -30,10 +28,8 @@ PROBE_S_MAX: Final = 60.0
 KEEP_WAITING_S: Final = 15.0  # enough for a server restart; after that, the destination's mail is deferred
 STRIKES_MAX: Final = 3  # consecutive broken sessions after which a destination is down
 LIMIT_RESTORE_S: Final = 60.0  # how long we keep to the number of connections that the server allowed
-BOUNCE_EVERY: Final = 10  # while other mail waits, one job in this many is a bounce
 AWAITING_TRIAL_MAX: Final = 32  # jobs per destination
 SMALL_BYTES: Final = 256 * 1024
-SENDERS_NAMED: Final = 4  # a destination waits for its turn as each of this many senders
 
 
 class FailureEffect(enum.Enum):
@@ -90,7 +86,7 @@ class DestinationQueue:
         self.route = "route mx:" if destination.mx else f"route {destination}"
         """Its route's name in a `Flow`. All domains are one route."""
         self.all_couriers = couriers or Shares(1)
-        self.ready = Ready()
+        self.ready: Ready[Job] = Ready()
         self.loaded = 0
         """The number of jobs in memory."""
         self.awaiting_trial = 0
@@ -257,156 +253,12 @@ class DestinationQueue:
         self.strikes = STRIKES_MAX - 1  # the next failure counts at once
 
 
-class Ready:
-    """The due jobs of one destination, taken round-robin by sender, and by word within each sender's turns.
-
-        anna           1 ──▶ 4 ──▶ 5
-        shop  news     2 ──▶ 3 ──▶ 6 … 40,000        taken: 1 2 4 8 5 3 6 …
-              reset    8
-        bounces        7                             last, except for one job in ten
-
-    So a newsletter does not delay a password reset. Each stream's messages keep their order.
-    Adding and taking a job cost the same for any number of senders.
-
-    The queue may hold stale jobs, which `Schedule.take` skips.
-    """
-
-    __slots__ = ("_bounces", "_count", "_resumed", "_senders", "_taken", "popped")
-
-    def __init__(self) -> None:
-        self._senders: dict[str, dict[str, deque[Job]]] = {}
-        """The jobs by sender and by word, both in the order of their turns. No value is empty."""
-        self._bounces: deque[Job] = deque()
-        self._resumed: deque[Job] = deque()
-        self._count = 0
-        self._taken = 0
-        self.popped = 0
-        """The number of jobs that have ever been removed."""
-
-    def __len__(self) -> int:
-        return self._count
-
-    def count(self, sender: str, word: str | None = None) -> int:
-        """Return how many jobs of `sender` are due here; with `word`, only those in the place of that word."""
-        if sender == NOTIFICATIONS:
-            return len(self._bounces)
-        words = self._senders.get(sender)
-        if words is None:
-            return 0
-        return sum(map(len, words.values())) if word is None else len(words.get(place_of(word, words), ()))
-
-    def streams(self) -> list[Stream]:
-        """Return the streams of the senders that have come last. One at least, unless the queue is empty."""
-        senders = itertools.islice(reversed(self._senders), SENDERS_NAMED)
-        streams = [(sender, word) for sender in senders for word in self._senders[sender]]
-        if self._bounces:
-            streams.append((NOTIFICATIONS, NO_WORD))
-        if self._resumed:
-            streams.append(self._resumed[-1].stream)
-        return streams
-
-    def would_name(self, stream: Stream) -> bool:
-        """True if a job of `stream` would add to the streams as which the destination waits for its turn."""
-        sender, word = stream
-        if self.count(sender):
-            return not self.count(sender, word)
-        return len(self._senders) + bool(self._bounces) + bool(self._resumed) < SENDERS_NAMED
-
-    def append(self, job: Job) -> None:
-        """Put a job behind those of its stream."""
-        self._count += 1
-        sender, word = job.stream
-        if sender == NOTIFICATIONS:
-            self._bounces.append(job)
-        elif (words := self._senders.get(sender)) is None:
-            self._senders[sender] = {word: deque((job,))}
-        elif word in words:
-            words[word].append(job)
-        else:
-            words.setdefault(place_of(word, words), deque()).append(job)
-
-    def extend(self, jobs: Iterable[Job]) -> None:
-        """Put each of `jobs` behind those of its stream."""
-        for job in jobs:
-            self.append(job)
-
-    def appendleft(self, job: Job) -> None:
-        """Put a job before all others."""
-        self._count += 1
-        sender, word = job.stream
-        if sender == NOTIFICATIONS:
-            self._bounces.appendleft(job)
-            return
-        words = self._senders.pop(sender, {})
-        word = place_of(word, words)
-        jobs = words.pop(word, deque())
-        jobs.appendleft(job)
-        self._senders = {sender: {word: jobs, **words}, **self._senders}
-
-    def resume(self, job: Job) -> None:
-        """Put back a job that has already had its turn. Such jobs are taken first, in the order of these calls."""
-        self._count += 1
-        self._resumed.append(job)
-
-    def begins_fast(self) -> bool:
-        """True if `popleft` is sure to return a fast job. Such a job is always due."""
-        if self._resumed or self._bounces:
-            return False
-        for words in self._senders.values():
-            for word in words:
-                return words[word][0].is_fast
-        return False
-
-    def popleft(self) -> Job:
-        """Remove and return the job whose turn it is."""
-        self._count -= 1
-        self.popped += 1
-        if self._resumed:
-            return self._resumed.popleft()
-        self._taken += 1
-        senders = self._senders
-        if self._bounces and (not senders or self._taken % BOUNCE_EVERY == 0):
-            return self._bounces.popleft()
-        sender = next(iter(senders))
-        words = senders[sender]
-        word = next(iter(words))
-        jobs = words[word]
-        job = jobs.popleft()
-        if not jobs:
-            del words[word]
-        elif len(words) > 1:
-            words[word] = words.pop(word)  # move the word to the back
-        if not words:
-            del senders[sender]
-        elif len(senders) > 1:
-            senders[sender] = senders.pop(sender)
-        return job
-
-    def newest(self, count: int) -> list[Job]:
-        """Remove and return `count` jobs: each from the sender with the most, and from its longest stream's end."""
-        groups = [[self._bounces], *[list(words.values()) for words in self._senders.values()], [self._resumed]]
-        longest = [(-sum(map(len, group)), place) for place, group in enumerate(groups)]
-        heapq.heapify(longest)
-        taken: list[Job] = []
-        while len(taken) < count:
-            minus_length, place = longest[0]
-            taken.append(max(groups[place], key=len).pop())
-            heapq.heapreplace(longest, (minus_length + 1, place))
-        self._count -= count
-        self.popped += count
-        for sender, words in list(self._senders.items()):
-            self._senders[sender] = {word: jobs for word, jobs in words.items() if jobs}
-            if not self._senders[sender]:
-                del self._senders[sender]
-        return taken
-
-
 class JobState(enum.Enum):
     """The state of a job. `Schedule` makes the transitions; "shown" means that the message reflects the result.
 
     WAITING ──due──▶ READY ──take──▶ BUSY ──reported──▶ REPORTED ──shown──▶ WAITING, READY or GONE
-                       ▲              │                    ├─ counted ───▶ COUNTED ──shown──▶ the same
-                       └── put_back ──┘                    └─ not counted ▶ VOID ──reread──▶ the same
+                       ▲              │                    ├─ accepted ─▶ COMMITTED ──shown──▶ the same
+                       └── put_back ──┘                    └─ rejected ─▶ AWAITING_RELOAD ──read again──▶ the same
     """
 
     IDLE = enum.auto()
@@ -415,17 +267,17 @@ class JobState(enum.Enum):
     READY = enum.auto()
     BUSY = enum.auto()
     REPORTED = enum.auto()
-    COUNTED = enum.auto()
+    COMMITTED = enum.auto()
     """The cluster has accepted the result, but the message does not reflect it yet."""
-    VOID = enum.auto()
+    AWAITING_RELOAD = enum.auto()
+    """The result was rejected, or the text was not found. The message must be read again to see why."""
     GONE = enum.auto()
 
 
+IN_PROGRESS: Final = (JobState.BUSY, JobState.REPORTED, JobState.COMMITTED, JobState.AWAITING_RELOAD)
+"""The states from the start of an attempt until the message shows its result."""
+
 _IDLE: Final = JobState.IDLE  # a look-up in the enum is slow
-
-
-def _is_ready(job: Job) -> bool:
-    return job.state is JobState.READY
 
 
 class Item:
@@ -433,7 +285,7 @@ class Item:
 
     __slots__ = (
         *("flow", "gone", "info", "jobs", "passed_trial", "routing"),
-        *("stream", "unsure", "weight", "workers_lost"),
+        *("stream", "is_stale", "weight", "workers_lost"),
     )
 
     def __init__(self, info: MessageInfo, routing: int = 0, word: str = NO_WORD) -> None:
@@ -447,7 +299,7 @@ class Item:
         """The number of the routing table by which the recipients are grouped into `jobs`."""
         self.gone = False
         """True if this node no longer has to deliver the message. The item is kept only for running attempts."""
-        self.unsure = False
+        self.is_stale = False
         """True if the message may have changed owner, and has not been read again yet."""
         self.passed_trial = False
         """True if the message has passed a trial run in the sandbox."""
@@ -530,7 +382,7 @@ class Job:
         if self.is_fast:
             return not self.has_ended  # any other change of its message expands it
         item = self.item
-        return not item.gone and not item.unsure and item.info.epoch == self.epoch
+        return not item.gone and not item.is_stale and item.info.epoch == self.epoch
 
     @property
     def recorded(self) -> bool:
@@ -564,3 +416,7 @@ class Job:
             return None if recipient.state.final else recipient.next_attempt_ms
         times_ms = [recipients[o].next_attempt_ms for o in self.ordinals if not recipients[o].state.final]
         return min(times_ms, default=None)
+
+
+def _is_ready(job: Job) -> bool:
+    return job.state is JobState.READY
