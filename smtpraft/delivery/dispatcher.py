@@ -19,18 +19,24 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from smtpraft.delivery.couriers import MAILDIR_THREADS, DiscardCourier, MaildirCourier, UnroutedCourier, WorkSource
+from smtpraft.delivery.couriers.concurrency import ConnectionGrowth
+from smtpraft.delivery.couriers.http import HttpCourier
+from smtpraft.delivery.couriers.local import (
+    MAILDIR_THREADS,
+    DiscardCourier,
+    MaildirCourier,
+    UnroutedCourier,
+    WorkSource,
+)
+from smtpraft.delivery.couriers.network import Network
+from smtpraft.delivery.couriers.smtp import SmtpCourier
 from smtpraft.delivery.fairness import Flow, Turns
-from smtpraft.delivery.http.courier import HttpCourier
 from smtpraft.delivery.interfaces import LeaseHolder
 from smtpraft.delivery.maildir import MaildirWriter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
 from smtpraft.delivery.reporter import Reporter
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule.destination import AWAITING_TRIAL_MAX, DestinationQueue
-from smtpraft.delivery.smtp.concurrency import ConnectionGrowth
-from smtpraft.delivery.smtp.courier import SmtpCourier
-from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.streams import CANDIDATES_MAX, Holdings, Stream
 from smtpraft.runtime.tasks import Tasks

@@ -14,20 +14,20 @@ from typing import Final
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import canonical_domain
-from smtpraft.delivery.couriers import MAILDIR_THREADS
+from smtpraft.delivery.couriers.local import MAILDIR_THREADS
+from smtpraft.delivery.couriers.network import Network
 from smtpraft.delivery.dispatcher import COURIERS_MAX
 from smtpraft.delivery.fairness import Shares
 from smtpraft.delivery.http.connection import ProgramConnector
 from smtpraft.delivery.interfaces import RecordStore
-from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
 from smtpraft.delivery.rate_limits import Limits, Pace
 from smtpraft.delivery.routes import DISCARD, NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.schedule.destination import PROBE_S_MIN, DestinationQueue
 from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.ownroutes import marking
 from smtpraft.delivery.smtp.servers import OpenSession, ServerSet, servers_of
+from smtpraft.delivery.smtp.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.spool.records import Space

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from random import Random
 
 from smtpraft.delivery.copies.keeper import MailboxCopies
+from smtpraft.delivery.couriers.network import Network
 from smtpraft.delivery.interfaces import FindRecipients, LeaseHolder, MailQueue, Peers, QueueSigner, RecordStore
-from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.tasks import OnFailure

@@ -79,6 +79,7 @@ RELEASED: Final = frozenset(
         "cluster.transport",
         "cluster.upkeep.relief",
         "delivery.delivery",
+        "delivery.http.courier",
         "delivery.internet.policies",
         "delivery.internet.policy_records",
         "delivery.internet.resolver",

@@ -25,18 +25,18 @@ from typing import Final
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed, unreached
+from smtpraft.delivery.couriers.network import Network
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.mtasts_cache import Policies
 from smtpraft.delivery.internet.mtasts_fetch import PolicyFetcher
 from smtpraft.delivery.internet.mx import COMMAND, HostOrder, mail_loop, plan
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
-from smtpraft.delivery.internet.sites import Sites, SiteSlots
 from smtpraft.delivery.internet.tls_policy import StrictPolicy, requirements_of, tightened
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.first_server import SILENCE_S, Candidate, Failures, first_session
-from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.delivery.smtp.session import Server, Timeouts
+from smtpraft.delivery.smtp.sites import Sites, SiteSlots
 from smtpraft.delivery.smtp.source import ANY_SOURCE, BIND, SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.requirements import IF_OFFERED, Check, TlsRequirements

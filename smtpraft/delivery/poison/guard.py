@@ -26,12 +26,12 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Final
 
-from smtpraft.delivery.couriers import KILLED, WorkSource
+from smtpraft.delivery.couriers.local import KILLED, WorkSource
+from smtpraft.delivery.couriers.network import Network
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.poison.trial_run import rehearsal
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule.destination import Item, Job
-from smtpraft.delivery.smtp.network import Network
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.features import Feature
 from smtpraft.runtime.sandbox import Sandbox, StepFailed, StepKilled

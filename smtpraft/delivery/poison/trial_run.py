@@ -16,12 +16,12 @@ from smtpraft.delivery.attempt import OutgoingMail
 from smtpraft.delivery.content.lines import PiecewiseSurvey
 from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.couriers.pipeline import plain_envelope
+from smtpraft.delivery.pieces import pieces_in
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan
-from smtpraft.delivery.smtp.pipeline import plain_envelope
 from smtpraft.delivery.smtp.sendas import SenderRewriter, with_author_if_quick
 from smtpraft.delivery.smtp.session import Extensions
-from smtpraft.delivery.texts.pieces import pieces_in
 from smtpraft.runtime.sandbox import InProcess
 from smtpraft.spool.types import MessageInfo
 

@@ -21,12 +21,12 @@ from msgspec import Struct
 
 from smtpraft.cluster.base.queries import Query
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, RecipientResult, Undeliverable, unreached
-from smtpraft.delivery.couriers import INTERNAL_ERROR, WorkSource
-from smtpraft.delivery.internet.sites import SiteFull
+from smtpraft.delivery.couriers.local import INTERNAL_ERROR, WorkSource
 from smtpraft.delivery.queues import DestinationQueues
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.servers import ServerSet
 from smtpraft.delivery.smtp.session import Timeouts
+from smtpraft.delivery.smtp.sites import SiteFull
 from smtpraft.delivery.smtp.source import BIND
 from smtpraft.runtime.tasks import Tasks
 

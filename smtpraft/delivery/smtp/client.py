@@ -48,8 +48,8 @@ from smtpraft.delivery.attempt import (
     gone,
 )
 from smtpraft.delivery.content.text import Form, MailText
+from smtpraft.delivery.pieces import pieces_of
 from smtpraft.delivery.smtp.session import Extensions, OutgoingSession, Server, Timeouts
-from smtpraft.delivery.texts.pieces import pieces_of
 from smtpraft.delivery.tls.failure import UNSUPPORTED_STATUS
 from smtpraft.protocols.mail.body import stuffed
 from smtpraft.protocols.tls.layer import RECORD_BYTES_MAX

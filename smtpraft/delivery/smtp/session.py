@@ -34,9 +34,9 @@ from smtpraft.delivery.attempt import (
     gone,
     unreached,
 )
-from smtpraft.delivery.internet.sites import SiteSlots
 from smtpraft.delivery.smtp.channel import ReplyParser, ServerChannel
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, Login, log_in
+from smtpraft.delivery.smtp.sites import SiteSlots
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import SUCCESS, TlsClient
 from smtpraft.delivery.tls.failure import NOT_OFFERED, GroupFailed, ResumptionFailed, TlsFailed

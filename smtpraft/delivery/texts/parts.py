@@ -13,8 +13,8 @@ from typing import Final
 
 from smtpraft.delivery.attempt import TextUnavailable, deferred
 from smtpraft.delivery.fairness import Flow
+from smtpraft.delivery.pieces import WRONG_SIZE
 from smtpraft.delivery.texts.memory import MemoryLimit
-from smtpraft.delivery.texts.pieces import WRONG_SIZE
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.types import BodyPart, MessageId, MessageInfo, MessageNotFound
 

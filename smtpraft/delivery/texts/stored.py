@@ -20,12 +20,12 @@ from typing import Final
 from smtpraft.delivery.content.lines import PiecewiseSurvey
 from smtpraft.delivery.content.text import PIECE_BYTES, Form, LongText, MailText
 from smtpraft.delivery.fairness import Flow, sender_of
+from smtpraft.delivery.pieces import pieces_of
 from smtpraft.delivery.schedule.destination import Job
 from smtpraft.delivery.schedule.large_mail import LARGE_BYTES
 from smtpraft.delivery.texts.files import KeptText, TextFiles
 from smtpraft.delivery.texts.memory import WHOLE_BYTES_MAX, MemoryLimit
 from smtpraft.delivery.texts.parts import PartCache
-from smtpraft.delivery.texts.pieces import pieces_of
 from smtpraft.spool.types import MessageId
 
 SHORT_BYTES_MAX: Final = PIECE_BYTES  # more than a notification returns

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from smtpraft.delivery.smtp.concurrency import WAIT_S
+from smtpraft.delivery.couriers.concurrency import WAIT_S
 from tests.integration.delivery.mx_routes import lead_to
 from tests.rig.parts.delivery import DeliveryRig
 from tests.rig.servers.smtp_server import HANG, OK, Sink

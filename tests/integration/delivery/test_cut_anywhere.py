@@ -12,8 +12,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from smtpraft.config import RouteSettings
+from smtpraft.delivery import pieces
 from smtpraft.delivery.content.lines import PiecewiseSurvey
-from smtpraft.delivery.texts import files, parts, pieces, stored
+from smtpraft.delivery.texts import files, parts, stored
 from smtpraft.protocols.mail.body import survey
 from tests.rig.parts.delivery import A, DeliveryRig, tried
 from tests.rig.servers.smtp_server import EXTENSIONS, Sink

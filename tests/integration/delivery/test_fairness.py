@@ -17,12 +17,13 @@ import pytest
 from msgspec.structs import replace as replace_fields
 
 from smtpraft.config import RouteSettings
-from smtpraft.delivery import couriers, dispatcher, queues
-from smtpraft.delivery.internet.sites import Sites
+from smtpraft.delivery import dispatcher, queues
+from smtpraft.delivery.couriers import local, pipeline
+from smtpraft.delivery.couriers import smtp as smtp_courier
 from smtpraft.delivery.poison.guard import PoisonGuard
 from smtpraft.delivery.routes import routes_of
 from smtpraft.delivery.schedule.destination import AWAITING_TRIAL_MAX
-from smtpraft.delivery.smtp import courier, pipeline
+from smtpraft.delivery.smtp.sites import Sites
 from smtpraft.delivery.texts import memory, parts, stored
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from tests.integration.delivery.failing_sandbox import Scripted
@@ -73,7 +74,7 @@ async def site(rig, monkeypatch):
     monkeypatch.setattr(stored, "SHORT_BYTES_MAX", SMALL)
     monkeypatch.setattr(parts, "CACHE_BYTES_MAX", TEXTS_BYTES)
     monkeypatch.setattr(memory, "UNCOUNTED_BYTES_MAX", 100)
-    monkeypatch.setattr(courier, "LARGE_BYTES", MEDIUM)
+    monkeypatch.setattr(smtp_courier, "LARGE_BYTES", MEDIUM)
     monkeypatch.setattr(pipeline, "SMALL_BYTES", SMALL)
     monkeypatch.setattr(pipeline, "COPIES_BYTES_MAX", 10 * SMALL)
     rig.queue = NotifyingQueue()
@@ -335,7 +336,7 @@ async def test_a_courier_that_is_displaced_just_as_its_session_opens_ends_all_th
 
 @pytest.mark.parametrize("event", ["nothing", "deleted", "suspended", "outage", "rerouted", "stop"])
 async def test_thousands_of_large_jobs_are_set_aside_once_and_none_is_forgotten(rig, monkeypatch, event):
-    monkeypatch.setattr(courier, "LARGE_BYTES", 10)
+    monkeypatch.setattr(smtp_courier, "LARGE_BYTES", 10)
     monkeypatch.setattr(pipeline, "SMALL_BYTES", 10)
     count = 1500 if event in ("nothing", "rerouted", "stop") else 100
     async with Sink(delay_s={"dot": 1.0}) as first, Sink() as second, rig.deliver(("*", first.url)) as delivery:
@@ -394,7 +395,7 @@ async def test_trial_runs_of_large_mail_do_not_close_the_destination(all_is_susp
 async def test_trial_runs_and_a_maildir_share_the_memory_for_whole_texts(all_is_suspect, rig, tmp_path, monkeypatch):
     monkeypatch.setattr(stored, "WHOLE_BYTES_MAX", LARGE)
     monkeypatch.setattr(memory, "UNCOUNTED_BYTES_MAX", 100)
-    monkeypatch.setattr(couriers, "BATCH_BYTES_MAX", MEDIUM)
+    monkeypatch.setattr(local, "BATCH_BYTES_MAX", MEDIUM)
 
     async def slow_trial(step, argument, blocks):
         await asyncio.sleep(0.1)

@@ -13,10 +13,10 @@ import pytest
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.attempt import TextUnavailable
 from smtpraft.delivery.content.text import PIECE_BYTES, Form
-from smtpraft.delivery.couriers import MaildirCourier
+from smtpraft.delivery.couriers.local import MaildirCourier
+from smtpraft.delivery.pieces import pieces_of
 from smtpraft.delivery.smtp import client
 from smtpraft.delivery.texts import files, parts, stored
-from smtpraft.delivery.texts.pieces import pieces_of
 from smtpraft.errors import Stopped
 from smtpraft.node.signing import DeliverySigner
 from smtpraft.node.workers.outgoing.service import OutgoingService

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from smtpraft.delivery import laststep
-from smtpraft.delivery.smtp import pipeline
+from smtpraft.delivery.couriers import pipeline
 from smtpraft.delivery.smtp.client import DotStuffer, SmtpConnection, Stage
 from smtpraft.node.workers.outgoing.permits import PermitReader
 from tests.rig.certificates import Authority, context

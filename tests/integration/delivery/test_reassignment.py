@@ -17,11 +17,11 @@ import pytest
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, unreached
 from smtpraft.delivery.http.connection import HttpConnection
-from smtpraft.delivery.internet.sites import Sites
 from smtpraft.delivery.reachability.probes import PROBE, Finding, ProbeRequest
 from smtpraft.delivery.reachability.reassignment import CUT_S, REST_S, WATCHED_S
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import Server
+from smtpraft.delivery.smtp.sites import Sites
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.features import Feature
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind

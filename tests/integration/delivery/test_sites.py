@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.delivery.internet.sites import Site
+from smtpraft.delivery.smtp.sites import Site
 from tests.integration.delivery.failing_sandbox import Scripted
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.rig.parts.fake_queue import CONTENT, ME, OTHER

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from smtpraft.delivery.couriers import MAILDIR_THREADS
+from smtpraft.delivery.couriers.local import MAILDIR_THREADS
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
 from smtpraft.tools.demo.book import ID_FIELD, AttemptLog, AttemptOutcome
 

@@ -12,7 +12,7 @@ _PAYLOAD: Final = "smtp/fastpath/_payload.pxi"
 _LANE: Final = "cluster/commands/lane.py"
 _ROUND: Final = "cluster/replication/_fastready.pyx"
 _LEDGER: Final = "spool/_fastapply.pyx"
-_PIPELINE: Final = "delivery/smtp/pipeline.py"
+_PIPELINE: Final = "delivery/couriers/pipeline.py"
 
 LANE: Final = (
     # The front of a session.

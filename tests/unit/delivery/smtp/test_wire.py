@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from smtpraft.delivery.attempt import DeliveryStatus, OutgoingMail, RecipientResult, Reply, answer_of
 from smtpraft.delivery.content.text import Form, MailText
+from smtpraft.delivery.couriers.pipeline import plain_envelope
 from smtpraft.delivery.smtp.channel import (
     REPLY_BYTES_MAX,
     REPLY_LINE_BYTES_MAX,
@@ -19,7 +20,6 @@ from smtpraft.delivery.smtp.channel import (
     ReplyParser,
 )
 from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan
-from smtpraft.delivery.smtp.pipeline import plain_envelope
 from smtpraft.delivery.smtp.session import Extensions
 
 LINES = st.lists(st.sampled_from([b".", b"..", b"", b"text", b".x", b"a.b", b"."]), max_size=8)

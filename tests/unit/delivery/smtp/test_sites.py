@@ -8,8 +8,8 @@ from itertools import product
 import pytest
 
 from smtpraft.delivery.attempt import DestinationFailed, deferred, unreached
-from smtpraft.delivery.internet import sites
-from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Site, SiteFull, Sites, SiteSlots
+from smtpraft.delivery.smtp import sites
+from smtpraft.delivery.smtp.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Site, SiteFull, Sites, SiteSlots
 from tests.rig.waiting import until
 
 

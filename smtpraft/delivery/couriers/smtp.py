@@ -24,18 +24,18 @@ from smtpraft.delivery.attempt import (
     TextUnavailable,
     Undeliverable,
 )
-from smtpraft.delivery.couriers import INTERNAL_ERROR, KILLED, Answered, WorkSource
+from smtpraft.delivery.couriers.attempt_text import AttemptText
+from smtpraft.delivery.couriers.local import INTERNAL_ERROR, KILLED, Answered, WorkSource
+from smtpraft.delivery.couriers.pipeline import Attempt, Pipeline, is_simple, is_turn_over, must_give_way
 from smtpraft.delivery.fairness import NOTIFICATIONS
-from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
 from smtpraft.delivery.schedule.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.schedule.large_mail import LARGE_BYTES
-from smtpraft.delivery.smtp.attempt_text import AttemptText
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.fallback import ServerFallback
 from smtpraft.delivery.smtp.ownroutes import LOOPED
-from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, is_turn_over, must_give_way
 from smtpraft.delivery.smtp.session import Server, Timeouts
+from smtpraft.delivery.smtp.sites import SiteFull
 from smtpraft.delivery.texts.parts import QueueUnreadable
 from smtpraft.runtime.sandbox import StepFailed, StepKilled
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient

@@ -25,7 +25,7 @@ from typing import Final, Protocol
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import END_OF_DATA, OutgoingMail, RemoteHost, Reply, answer_of
 from smtpraft.delivery.content import text as texts
-from smtpraft.delivery.couriers import Answered
+from smtpraft.delivery.couriers.local import Answered
 from smtpraft.delivery.schedule.destination import SMALL_BYTES, DestinationQueue, Job
 from smtpraft.delivery.smtp.client import (
     FINAL_DOT,

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.couriers import WorkSource
+from smtpraft.delivery.couriers.local import WorkSource
+from smtpraft.delivery.couriers.smtp import SmtpCourier
 from smtpraft.delivery.schedule.destination import DestinationQueue
-from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.spool.types import MessageId

@@ -29,7 +29,7 @@ from smtpraft.delivery.streams import NO_WORD, Stream
 from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.cache import put_bounded
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.delivery.internet.sites")
 
 T = TypeVar("T")
 

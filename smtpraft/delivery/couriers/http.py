@@ -16,17 +16,17 @@ from smtpraft.delivery.attempt import (
     RecipientResult,
     failed,
 )
-from smtpraft.delivery.couriers import Answered
+from smtpraft.delivery.couriers.attempt_text import AttemptText
+from smtpraft.delivery.couriers.local import Answered
+from smtpraft.delivery.couriers.pipeline import Attempt
+from smtpraft.delivery.couriers.smtp import SmtpCourier
 from smtpraft.delivery.http.connection import HttpConnection
 from smtpraft.delivery.http.request import next_group
 from smtpraft.delivery.schedule.destination import Job
-from smtpraft.delivery.smtp.attempt_text import AttemptText
-from smtpraft.delivery.smtp.courier import SmtpCourier
-from smtpraft.delivery.smtp.pipeline import Attempt
 from smtpraft.delivery.texts.stored import SHORT_BYTES_MAX
 from smtpraft.spool.types import Recipient
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.delivery.http.courier")
 
 
 class HttpCourier(SmtpCourier):
