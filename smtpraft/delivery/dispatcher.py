@@ -21,15 +21,10 @@ from typing import Final
 
 from smtpraft.delivery.couriers.concurrency import ConnectionGrowth
 from smtpraft.delivery.couriers.http import HttpCourier
-from smtpraft.delivery.couriers.local import (
-    MAILDIR_THREADS,
-    DiscardCourier,
-    MaildirCourier,
-    UnroutedCourier,
-    WorkSource,
-)
+from smtpraft.delivery.couriers.local import MAILDIR_THREADS, DiscardCourier, MaildirCourier, UnroutedCourier
 from smtpraft.delivery.couriers.network import Network
 from smtpraft.delivery.couriers.smtp import SmtpCourier
+from smtpraft.delivery.couriers.work_source import WorkSource
 from smtpraft.delivery.fairness import Flow, Turns
 from smtpraft.delivery.interfaces import LeaseHolder
 from smtpraft.delivery.maildir import MaildirWriter

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from smtpraft.delivery.couriers.local import WorkSource
+from smtpraft.delivery.couriers.work_source import WorkSource
 from smtpraft.delivery.outcomes import Outbox
 from smtpraft.delivery.schedule.destination import DestinationQueue, Job
 from smtpraft.delivery.schedule.schedule import Schedule

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from smtpraft.delivery.addresses import canonical_domain, split
 from smtpraft.delivery.attempt import NO_HOST, DeliveryStatus, RecipientResult, RemoteHost, Reply, TextUnavailable
 from smtpraft.delivery.bounce_recipients import Addressing, Letter
-from smtpraft.delivery.couriers.local import Answered, WorkSource
+from smtpraft.delivery.couriers.work_source import Answered, WorkSource
 from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
 from smtpraft.delivery.outcomes import (
     UNREPORTED_MAX,

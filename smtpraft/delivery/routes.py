@@ -39,7 +39,7 @@ from urllib.parse import SplitResult, quote, urlsplit
 
 from smtpraft.config import ROUTE_SECRETS, ConfigError, DeliverySettings, RouteSettings
 from smtpraft.delivery.addresses import canonical_domain, split
-from smtpraft.delivery.smtp.login import Login, OAuthClient
+from smtpraft.delivery.credentials import Login, OAuthClient
 from smtpraft.delivery.tls import fingerprints
 from smtpraft.delivery.tls.requirements import PLAIN, Check, TlsRequirements, Use
 from smtpraft.protocols.mail.benchdomain import BENCH_DOMAIN

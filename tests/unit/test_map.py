@@ -212,6 +212,27 @@ def test_the_folders_of_cluster_are_layers() -> None:
     assert upwards == []
 
 
+def test_the_folders_and_files_of_delivery_are_layers() -> None:
+    text = (PACKAGE.parent / "CONTRIBUTING.md").read_text()
+    picture = text.partition("### The layers of `delivery/`")[2].split("```")[1]
+    rows = [line[:45].replace("/", "").split() for line in picture.splitlines()[1:]]
+    row = {name: number for number, names in enumerate([["__init__"], *rows, ["_laststep"]]) for name in names}
+    paths = [path for path in python_sources() if path.is_relative_to(PACKAGE / "delivery")]
+    part = {path: path.relative_to(PACKAGE).with_suffix("").parts[1] for path in paths}
+    assert set(part.values()) == set(row)
+
+    modules = {
+        ".".join(path.relative_to(PACKAGE).with_suffix("").parts).removesuffix(".__init__"): path for path in paths
+    }
+    not_downwards = [
+        f"{path.relative_to(PACKAGE)}: {module}"
+        for path in paths
+        for module in sorted(needed(path, modules))
+        if part[modules[module]] != part[path] and row[part[modules[module]]] <= row[part[path]]
+    ]
+    assert not_downwards == []
+
+
 def test_the_top_level_is_the_picture() -> None:
     packages = {package_of(path.relative_to(PACKAGE).parts[0].partition(".")[0]) for path in sources()}
     assert packages == MODULES.union(*ROWS)

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Sequence
 from smtpraft.delivery.attempt import Undeliverable
 from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.copies.keeper import SHORT_BYTES_MAX
-from smtpraft.delivery.couriers.local import WorkSource
 from smtpraft.delivery.couriers.pipeline import Attempt
+from smtpraft.delivery.couriers.work_source import WorkSource
 from smtpraft.delivery.schedule.destination import Job
 from smtpraft.delivery.smtp.sendas import HEADER_TOO_LONG
 from smtpraft.delivery.texts.stored import StoredText

@@ -17,9 +17,9 @@ from smtpraft.delivery.attempt import (
     failed,
 )
 from smtpraft.delivery.couriers.attempt_text import AttemptText
-from smtpraft.delivery.couriers.local import Answered
 from smtpraft.delivery.couriers.pipeline import Attempt
 from smtpraft.delivery.couriers.smtp import SmtpCourier
+from smtpraft.delivery.couriers.work_source import Answered
 from smtpraft.delivery.http.connection import HttpConnection
 from smtpraft.delivery.http.request import next_group
 from smtpraft.delivery.schedule.destination import Job

@@ -1,46 +1,27 @@
-"""The couriers for Maildir, `discard:` and unrouted mail, and their interface to `Delivery`.
-
-A courier is a task that takes the due jobs of one destination. The SMTP and LMTP courier is in `smtp.courier`.
-
-A courier runs while there is work, and a little longer if it has an open connection. It never waits for the cluster: it
-passes its result to `WorkSource.conclude` and takes the next job. `WorkSource.take` returns None if nothing is due, the
-lease is missing, too many results are unreported, or the destination is down.
-"""
+"""The couriers that need no connection: for Maildir, `discard:` and unrouted mail."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
-from typing import Final, Protocol
+from typing import Final
 
-from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import BadAddress, split
 from smtpraft.delivery.attempt import (
     NO_HOST,
     DeliveryStatus,
     OutgoingMail,
     RecipientResult,
-    RemoteHost,
-    Reply,
     deferred,
     failed,
 )
-from smtpraft.delivery.content.text import SignAgain, examined
-from smtpraft.delivery.copies.keeper import MailboxCopies
+from smtpraft.delivery.content.text import examined
+from smtpraft.delivery.couriers.work_source import INTERNAL_ERROR, Answered, WorkSource
 from smtpraft.delivery.discard import DISCARDED
-from smtpraft.delivery.judge.deferrals import Deferrals
-from smtpraft.delivery.judge.records import RouteRecords
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
-from smtpraft.delivery.outcomes import DeliveryMetrics
-from smtpraft.delivery.schedule.destination import DestinationQueue, FailureEffect, Job
-from smtpraft.delivery.smtp.ownroutes import LoopingRoutes
-from smtpraft.delivery.smtp.sendas import SenderRewriter
-from smtpraft.delivery.texts.stored import StoredTexts
-from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.runtime.sandbox import Sandbox, StepFailed
-from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
+from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.spool.types import MessageNotFound
 
 log = logging.getLogger("smtpraft.delivery.workers")
 
@@ -49,94 +30,6 @@ BATCH_MESSAGES_MAX: Final = 16  # Maildir messages per directory sync
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 DISCARD_MESSAGES_MAX: Final = 100
 COMPLAIN_EVERY_S: Final = 60.0
-
-INTERNAL_ERROR: Final = deferred("4.3.0", "internal error of the delivering node", "delivery")
-KILLED: Final = deferred("4.3.0", "a process of the delivering node was killed; it may be out of memory", "delivery")
-
-Answered = list[tuple[Recipient, RecipientResult]]
-
-
-class WorkSource(Protocol):
-    """The interface through which couriers take jobs and return results. `Delivery` implements it."""
-
-    settings: DeliverySettings
-    hostname: str
-    metrics: DeliveryMetrics
-    route_records: RouteRecords
-    deferrals: Deferrals
-    tls: TlsClient
-    sandbox: Sandbox
-    sign_again: SignAgain | None
-    rewriter: SenderRewriter
-    looping_routes: LoopingRoutes
-    texts: StoredTexts
-    copies: MailboxCopies | None
-    draining: bool
-    """True once no new attempt may begin."""
-    taken_ahead: int
-    """The number of jobs pipelined behind another one on the same connection."""
-    body: Callable[[MessageInfo], Awaitable[list[bytes]]]
-    """Returns a message's whole content, for which the caller holds room in `texts`. Raises MessageNotFound."""
-    body_in_memory: Callable[[MessageInfo], list[bytes] | None]
-    """Returns a message's content if it is a single block in memory, otherwise None."""
-    body_view: Callable[[int, int, int], memoryview | None]
-    """Returns a fast job's content without a copy, by log index, offset and size. None if it is not in memory."""
-
-    def take(self, queue: DestinationQueue) -> Job | None:
-        """Return a job to begin now, or None."""
-
-    def may_send(self, job: Job) -> Callable[[], bool]:
-        """Return a thread-safe check of whether the attempt may still be completed."""
-
-    def may_complete(self, job: Job) -> bool:
-        """True if the attempt may be completed and its result recorded now. Call it right before the last step."""
-
-    def in_contact(self) -> bool:
-        """True if a result could be recorded now. Thread-safe."""
-
-    def put_back(self, job: Job, *, first: bool = False) -> None:
-        """Return a job to the schedule without a further result; with `first`, to the front of its queue."""
-
-    def set_aside(self, job: Job) -> None:
-        """Give back a large job that has no room at its destination. It keeps its turn: see `large_mail`."""
-
-    def reload(self, job: Job) -> None:
-        """Give back a job whose message was not found, and have the message read again."""
-
-    def conclude(
-        self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
-    ) -> None:
-        """End an attempt, and report its result to the cluster."""
-
-    def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
-        """Like `conclude`, for a fast job with positive replies: one for all recipients, or one for each."""
-
-    def report_deliveries(self, job: Job, answered: Answered, peer: RemoteHost) -> None:
-        """Report the deliveries of an attempt that goes on, and remove them from `answered`."""
-
-    async def hold(self, job: Job, error: StepFailed) -> None:
-        """Hold the job's message as poison, except for `StepKilled`. The caller concludes the job or puts it back."""
-
-    async def defer(self, job: Job, answer: RecipientResult) -> None:
-        """Conclude a job without an attempt, with the temporary failure `answer`. The message may expire."""
-
-    def needs_content(self, info: MessageInfo) -> bool:
-        """True if `conclude` needs the content even for an attempt that was only deferred."""
-
-    def session_failed(self, queue: DestinationQueue, answer: RecipientResult) -> FailureEffect:
-        """Record that no session could be opened. Return what that means for the destination."""
-
-    def suspect(self, recipient: str, sender: str = "") -> None:
-        """Find out whether only other nodes reach the destination of such mail, although no attempt has failed."""
-
-    def session_broke(self, queue: DestinationQueue, answer: RecipientResult) -> None:
-        """Record that a session broke during a transaction."""
-
-    def session_worked(self, queue: DestinationQueue) -> None:
-        """Record that a transaction ended normally."""
-
-    def kick(self, queue: DestinationQueue) -> None:
-        """Start or wake couriers, if there is work for them."""
 
 
 class MaildirCourier:

@@ -6,33 +6,23 @@ which server to try, and the caches of DNS answers and policies.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.couriers.local import WorkSource
 from smtpraft.delivery.couriers.smtp import SmtpCourier
+from smtpraft.delivery.couriers.work_source import WorkSource
+from smtpraft.delivery.internet.network import RemoteNetwork
 from smtpraft.delivery.schedule.destination import DestinationQueue
-from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.spool.types import MessageId
 
-if TYPE_CHECKING:  # loaded only for `mx:` routes
-    from smtpraft.delivery.internet.mtasts_policy import Policy
-    from smtpraft.protocols.dns.message import DnsAnswer
-    from smtpraft.protocols.dns.nameservers import NameServers
 
-
-class Network(Protocol):
+class Network(RemoteNetwork, Protocol):
     """Runs SMTP and LMTP sessions, DNS queries and MTA-STS requests in other processes."""
 
     was_worker_killed: bool
     """True if the process that ended last was killed from outside: it neither crashed nor froze."""
-
-    @property
-    def open_session(self) -> OpenSession:
-        """Opens a session in another process."""
 
     def configure(self, settings: DeliverySettings) -> None:
         """Use `settings` for the sessions and requests that begin after this call."""
@@ -45,9 +35,3 @@ class Network(Protocol):
 
     def revoke(self, message: MessageId) -> None:
         """Forbid the final dot of all running attempts for `message`, with effect before this call returns."""
-
-    async def query(self, servers: NameServers, name: str, type: str, turn: asyncio.Lock) -> DnsAnswer:
-        """As `NameServers.ask`."""
-
-    async def fetch_policy(self, domain: str) -> Policy:
-        """As `PolicyFetcher.fetch`."""

@@ -8,9 +8,9 @@ connections; otherwise another connection can take the next message sooner. Noth
 first message: its replies show whether the server sends stray lines (`ServerChannel.refuse_stray_lines`).
 
 The fast path handles messages of up to 256 KiB that are in memory and need no conversion, and positive replies.
-Anything else continues in the coroutines of `courier` and `client`, from the stage that it has reached and with its
-replies still unread. DSN parameters qualify unless they ask for `SUCCESS`, and so does a route with `send_as` if
-`SenderRewriter.at_once` can rewrite the message.
+Anything else continues in the coroutines of `couriers.smtp` and `smtp.client`, from the stage that it has reached and
+with its replies still unread. DSN parameters qualify unless they ask for `SUCCESS`, and so does a route with `send_as`
+if `SenderRewriter.at_once` can rewrite the message.
 
 As in `client`, the lease is checked right before the write that holds the final dot; inside TLS that write is one
 record. The text before it may wait in the transport's buffer. The dot is written only when that buffer is empty.
@@ -25,7 +25,7 @@ from typing import Final, Protocol
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import END_OF_DATA, OutgoingMail, RemoteHost, Reply, answer_of
 from smtpraft.delivery.content import text as texts
-from smtpraft.delivery.couriers.local import Answered
+from smtpraft.delivery.couriers.work_source import Answered
 from smtpraft.delivery.schedule.destination import SMALL_BYTES, DestinationQueue, Job
 from smtpraft.delivery.smtp.client import (
     FINAL_DOT,

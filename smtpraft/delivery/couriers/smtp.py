@@ -25,8 +25,8 @@ from smtpraft.delivery.attempt import (
     Undeliverable,
 )
 from smtpraft.delivery.couriers.attempt_text import AttemptText
-from smtpraft.delivery.couriers.local import INTERNAL_ERROR, KILLED, Answered, WorkSource
 from smtpraft.delivery.couriers.pipeline import Attempt, Pipeline, is_simple, is_turn_over, must_give_way
+from smtpraft.delivery.couriers.work_source import INTERNAL_ERROR, KILLED, Answered, WorkSource
 from smtpraft.delivery.fairness import NOTIFICATIONS
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
 from smtpraft.delivery.schedule.destination import DestinationQueue, FailureEffect, Job

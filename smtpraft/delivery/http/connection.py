@@ -24,12 +24,13 @@ from smtpraft.delivery.attempt import (
     deferred,
     gone,
 )
+from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.http.answers import AnswerParser, result_of
 from smtpraft.delivery.http.request import common_lines, message_lines
 from smtpraft.delivery.pieces import pieces_of
 from smtpraft.delivery.routes import Destination, is_public_address
 from smtpraft.delivery.smtp.client import SEALED_BYTES_MAX, TURN_BYTES, UNSENT_BYTES_MAX, SmtpConnection
-from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, Login
+from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.session import STARTTLS, Server, Timeouts, password_of
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient

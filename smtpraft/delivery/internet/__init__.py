@@ -5,6 +5,6 @@ reserved       private addresses, which untrusted DNS must not make us connect t
 mtasts_policy  MTA-STS policies; `mtasts_fetch` downloads them, `mtasts_cache` caches and renews them, and
                `mtasts_store` stores them in the cluster
 tls_policy     the TLS requirements for one host: DANE, MTA-STS or none
+network        the interface to lookups and sessions that run in other processes
 servers        the servers of one domain, looked up one by one
-sites          connection limits, shared by domains with the same hosts
 """

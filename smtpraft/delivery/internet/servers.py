@@ -25,11 +25,11 @@ from typing import Final
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed, unreached
-from smtpraft.delivery.couriers.network import Network
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.mtasts_cache import Policies
 from smtpraft.delivery.internet.mtasts_fetch import PolicyFetcher
 from smtpraft.delivery.internet.mx import COMMAND, HostOrder, mail_loop, plan
+from smtpraft.delivery.internet.network import RemoteNetwork
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.delivery.internet.tls_policy import StrictPolicy, requirements_of, tightened
 from smtpraft.delivery.smtp.client import SmtpConnection
@@ -98,7 +98,7 @@ def internet_of(
     now_ms: Callable[[], int],
     sites: Sites,
     records: RecordStore | None = None,
-    network: Network | None = None,
+    network: RemoteNetwork | None = None,
 ) -> Internet:
     """Build an `Internet` from the `[delivery]` settings. `now_ms` and `records` are the cluster's time and records."""
     query = None if network is None else network.query

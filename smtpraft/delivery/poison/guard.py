@@ -26,8 +26,8 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Final
 
-from smtpraft.delivery.couriers.local import KILLED, WorkSource
 from smtpraft.delivery.couriers.network import Network
+from smtpraft.delivery.couriers.work_source import KILLED, WorkSource
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.poison.trial_run import rehearsal
 from smtpraft.delivery.routes import RouteKind

@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from smtpraft.cluster.base.queries import Query
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, RecipientResult, Undeliverable, unreached
-from smtpraft.delivery.couriers.local import INTERNAL_ERROR, WorkSource
+from smtpraft.delivery.couriers.work_source import INTERNAL_ERROR, WorkSource
 from smtpraft.delivery.queues import DestinationQueues
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.servers import ServerSet

@@ -94,7 +94,7 @@ class SmtpConnection(OutgoingSession):
 
     @property
     def allows_fast_path(self) -> bool:
-        """True if `pipeline` may send on this connection."""
+        """True if `couriers.pipeline` may send on this connection."""
         return self.extensions.pipelining and not self._parser.stray
 
     # --- One transaction
@@ -104,7 +104,7 @@ class SmtpConnection(OutgoingSession):
     ) -> list[RecipientResult]:
         """Run one transaction of up to `RECIPIENTS_PER_TRANSACTION` recipients, and return their answers, in order.
 
-        `stage` is how far the fast path (`pipeline`) got with it. At `Stage.TEXT`, `unsent` is the rest of the text,
+        `stage` is how far `couriers.pipeline` got with it. At `Stage.TEXT`, `unsent` is the rest of the text,
         including the final dot, or empty if the server has cut the text short.
 
         Failures of the server, such as a lost connection, are returned as answers. Check `usable` afterwards.

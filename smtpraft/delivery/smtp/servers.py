@@ -24,11 +24,11 @@ from functools import partial
 from typing import Final, Protocol
 
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, unreached
+from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.host_lookup import look_up
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
-from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server, Timeouts, reason
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.smtp.watchdog import LMTP_PERIOD_S, SMTP_PERIOD_S, Watchdog

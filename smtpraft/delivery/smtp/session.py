@@ -34,8 +34,9 @@ from smtpraft.delivery.attempt import (
     gone,
     unreached,
 )
+from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.smtp.channel import ReplyParser, ServerChannel
-from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, Login, log_in
+from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, log_in
 from smtpraft.delivery.smtp.sites import SiteSlots
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import SUCCESS, TlsClient

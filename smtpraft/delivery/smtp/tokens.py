@@ -20,8 +20,9 @@ from msgspec import Struct, msgpack
 
 from smtpraft.config import ConfigError
 from smtpraft.delivery.attempt import TEXT_CHARS_MAX, DestinationFailed, FailureScope, RecipientResult, deferred
+from smtpraft.delivery.credentials import Login, OAuthClient
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, Login, OAuthClient
+from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.servers import OpenSession, retire
 from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.smtp.token_endpoint import TIMEOUT_S, NoToken, request_token

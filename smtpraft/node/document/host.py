@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config
-from smtpraft.delivery.smtp.login import read_password
+from smtpraft.delivery.credentials import read_password
 from smtpraft.node.settings.loading import Loaded
 from smtpraft.protocols.dkim.keys import DkimKey, read_keys
 from smtpraft.spool.database.revisions import Revision

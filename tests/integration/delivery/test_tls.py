@@ -17,11 +17,11 @@ import uvloop
 
 from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import Abandoned, DeliveryStatus, DestinationFailed, FailureScope
+from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.internet.mx import HostOrder
 from smtpraft.delivery.internet.tls_policy import requirements_of
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
-from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.requirements import IF_OFFERED, Check, TlsRequirements, Use

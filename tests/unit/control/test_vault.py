@@ -10,8 +10,9 @@ from smtpraft.config import ConfigError, DeliverySettings, RouteSettings
 from smtpraft.control.secrets import Secrets
 from smtpraft.control.vault import KEYS_RECORD, LEAST_COST, SecretError, Vault
 from smtpraft.delivery.attempt import DestinationFailed, Reply
+from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.routes import routes_of
-from smtpraft.delivery.smtp.login import Login, log_in
+from smtpraft.delivery.smtp.login import log_in
 from smtpraft.spool.records import Space
 from tests.rig.parts.records import Site, site
 

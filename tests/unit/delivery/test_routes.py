@@ -20,8 +20,8 @@ from smtpraft.delivery.addresses import (
     path_piece,
     split,
 )
+from smtpraft.delivery.credentials import Login, read_password
 from smtpraft.delivery.routes import DISCARD, Destination, RouteKind, Routes, parse_destination
-from smtpraft.delivery.smtp.login import Login, read_password
 from smtpraft.delivery.tls.requirements import Check, Use
 
 

@@ -24,8 +24,8 @@ import msgspec
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import RecipientResult
+from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.smtp.client import Stage
-from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Extensions, Server
 from smtpraft.delivery.tls.requirements import TlsRequirements
 from smtpraft.node.workers.frames import FrameKind, encode

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import NO_HOST, RemoteHost, Reply
-from smtpraft.delivery.couriers.local import Answered
 from smtpraft.delivery.couriers.pipeline import PATIENCE_S, Pipeline
+from smtpraft.delivery.couriers.work_source import Answered
 from smtpraft.delivery.routes import NO_ROUTE
 from smtpraft.delivery.schedule.destination import DestinationQueue, Item, Job
 from smtpraft.delivery.smtp.client import SmtpConnection

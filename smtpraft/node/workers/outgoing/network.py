@@ -17,11 +17,11 @@ import msgspec
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, deferred
-from smtpraft.delivery.couriers.local import WorkSource
 from smtpraft.delivery.couriers.smtp import SmtpCourier
+from smtpraft.delivery.couriers.work_source import WorkSource
+from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
@@ -44,7 +44,7 @@ _decode_opened: Final = msgspec.msgpack.Decoder(calls.Opened).decode
 
 
 class WorkerNetwork:
-    """Implements `delivery.couriers.network.Network` for delivery, and `smtp.workers.pool.Outgoing` for the supervisor."""
+    """Implements `delivery.couriers.network.Network`, and `smtp.workers.pool.Outgoing` for the supervisor."""
 
     def __init__(
         self,

@@ -17,9 +17,9 @@ import msgspec
 from smtpraft.delivery.attempt import OutgoingMail, RecipientResult, RemoteHost
 from smtpraft.delivery.content.text import Form
 from smtpraft.delivery.couriers.attempt_text import AttemptText
-from smtpraft.delivery.couriers.local import Answered, WorkSource
 from smtpraft.delivery.couriers.pipeline import Attempt, is_simple, is_turn_over
 from smtpraft.delivery.couriers.smtp import SmtpCourier
+from smtpraft.delivery.couriers.work_source import Answered, WorkSource
 from smtpraft.delivery.schedule.destination import DestinationQueue, Job
 from smtpraft.delivery.smtp.client import SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.session import Server, Timeouts

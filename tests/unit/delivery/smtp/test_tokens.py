@@ -17,8 +17,9 @@ from smtpraft.config import Config, ConfigError, DeliverySettings, RouteSettings
 from smtpraft.control.privileges import needs_socket
 from smtpraft.control.tokens import CLAIM_MS, SharedTokens
 from smtpraft.delivery.attempt import DeliveryStatus, DestinationFailed, RecipientResult, Reply
+from smtpraft.delivery.credentials import Login, OAuthClient
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.smtp.login import REFUSED_STATUS, Login, OAuthClient, log_in
+from smtpraft.delivery.smtp.login import REFUSED_STATUS, log_in
 from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS, AccessTokens
 from smtpraft.errors import NotReplicated
