@@ -34,6 +34,7 @@ from benches.system.realmail.systems import (
     MailSystem,
     Nodes,
     PostfixWithHelpers,
+    as_init,
     knows,
     with_program,
     with_provider,
@@ -237,7 +238,7 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
         plan.figures.warnings.append("a build lacks delivery.tls_group, so all nodes follow the system's TLS groups")
         preferred = ""
     with set_up(plan) as (rounds, keys):
-        for group, ((workers, filters), in_group) in enumerate(itertools.groupby(rows, _setup_of)):
+        for group, ((workers, filters, is_as_init), in_group) in enumerate(itertools.groupby(rows, _setup_of)):
             chosen, place = list(in_group), plan.directory / str(group)
             place.mkdir()
             builds = _builds_for(filters, programs)
@@ -245,6 +246,8 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
             more = with_provider(place) if "keyed" in chosen else {}
             if PROGRAM_ROW in chosen:
                 more = with_program(network.PROGRAM_DOMAIN, network.PROGRAM)
+            if is_as_init:
+                more = as_init()
             clusters = [
                 nodes(name, program, place / name, keys, number, more=more)
                 for number, (name, program) in enumerate(builds.items())
@@ -281,10 +284,12 @@ def _workloads_of(row: str) -> dict[str, Workload]:
     return {row: WORKLOADS[WITH_WORKERS[row][0] if row in WITH_WORKERS else row]}
 
 
-def _setup_of(row: str) -> tuple[int, Filters]:
-    """Return the number of SMTP workers and the filters of a row. Rows that agree in both share their systems."""
+def _setup_of(row: str) -> tuple[int, Filters, bool]:
+    """Return a row's number of SMTP workers, its filters, and `as_init`. Rows that agree in all share their systems."""
+    if row in WORKLOADS:
+        return 0, WORKLOADS[row].filters, WORKLOADS[row].as_init
     workers = WITH_WORKERS[row][1] if row in WITH_WORKERS else 0
-    return workers, WORKLOADS[row].filters if row in WORKLOADS else Filters.NONE
+    return workers, Filters.NONE, False
 
 
 def _children_cpu_s() -> float:

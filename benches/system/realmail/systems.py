@@ -36,6 +36,7 @@ from benches.system.realmail.network import (
 from benches.system.realmail.workloads import Filters
 from benches.system.smtptools import wait_listening
 from smtpraft.delivery.copies.files import FOLDER, MailboxCopy, read_copies
+from smtpraft.setup.provision.domain import plan_domain
 from smtpraft.tools.bench.cluster import DISCARD_DOMAIN
 from smtpraft.tools.bench.processes import tree_seconds
 from smtpraft.tools.bench.suite import BenchFailed
@@ -401,6 +402,14 @@ def with_program(domain: str, host: str) -> dict[str, str]:
 
 def _with_routes(routes: Mapping[str, str]) -> dict[str, str]:
     return {"SMTPRAFT_DELIVERY__ROUTES": ",".join(f"{domain}={to}" for domain, to in routes.items())}
+
+
+def as_init() -> dict[str, str]:
+    """Return the environment of nodes with the `[smtp]` settings of `smtpraft init --domain`, but for its ports."""
+    settings = plan_domain([LOCAL_DOMAIN], [], [_ROUTES[LOCAL_DOMAIN]]).settings
+    del settings["smtp.listen"]
+    settings["smtp.recipients"] = "auto"  # the default, which `init` leaves
+    return {f"SMTPRAFT_{name.upper().replace('.', '__')}": str(value).lower() for name, value in settings.items()}
 
 
 def with_provider(directory: Path) -> dict[str, str]:

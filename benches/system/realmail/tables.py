@@ -17,6 +17,7 @@ MODEL_CPU: Final = "the model's cpu"
 
 _SYSTEMS: Final = {"smtpraft": "smtpraft, three nodes", "before": "the other build", "postfix": "Postfix"}
 _HEADLINES: Final = {
+    "domain.rate": "`domain`: incoming mail as `init --domain` sets it up: TLS, SPF, DKIM, DMARC (messages/s)",
     "mx.rate": "`mx`: incoming mail, a new TLS session each, no sender checks (messages/s)",
     "mx-clear.rate": "`mx-clear`: the same without TLS (messages/s)",
     "rspamd.rate": "`rspamd`: `mx-clear` through rspamd (messages/s)",
@@ -30,6 +31,7 @@ _HEADLINES: Final = {
     "sendmail.p50_ms": "`sendmail`: one call (ms)",
 }
 _SPEED: Final = {
+    "domain.rate": "receive for a domain, with TLS, SPF, DKIM and DMARC",
     "mx.rate": "receive with TLS, without SPF, DKIM and DMARC checks",
     "sender-checks.rate": "receive with these checks, without TLS",
     "submission.rate": "sign and send for users",

@@ -70,6 +70,8 @@ class Workload:
     pause_s: float = 0.0
     """The mean pause after each message."""
     filters: Filters = Filters.NONE
+    as_init: bool = False
+    """True if the nodes also have the other mail settings that `smtpraft init --domain` writes."""
     keyed: bool = False
     """True if each message has an `Idempotency-Key` field."""
     has_authors: bool = False
@@ -86,6 +88,7 @@ _RELAY: Final = Workload(MailPath.RELAYED, messages=2000, clients=20, sigma=1.0,
 _KEY: Final = replace(_RELAY, messages=1000, keyed=True, has_authors=False)
 
 WORKLOADS: Final = {
+    "domain": replace(_MX, filters=Filters.SENDER_CHECKS, as_init=True),
     "mx": _MX,
     "mx-clear": replace(_MX, messages=1400, tls_in=False),
     "submission": _SUBMISSION,
