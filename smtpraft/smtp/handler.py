@@ -178,15 +178,18 @@ class MailHandler:
         if filter_process is not None:
             from smtpraft.smtp.external import stage
 
-            self._filters = stage.ExternalFilters(settings, services, statistics, filter_process, self._weak)
+            has_halves = any(self.rules.table.conditions[name].users for name in SENDER_CHECKS)
+            self._filters = stage.ExternalFilters(
+                settings, services, statistics, filter_process, self._weak, has_halves=has_halves
+            )
         self._checks = list(self._ordered_checks())
 
     def _ordered_checks(self) -> Iterator[SmtpCheck]:
         settings, services, filters = self._settings, self._services, self._filters
         yield self.rules
         yield from (kind(settings, services, self._signing) for kind in CHECKS)
-        if filters is not None and any(self.rules.table.conditions[name].users for name in SENDER_CHECKS):
-            yield filters.sender_stage()
+        if filters is not None and (sender_stage := filters.sender_stage()):
+            yield sender_stage
         if settings.rules:
             yield MessageRules(self.rules)
         if filters is not None:

@@ -89,6 +89,7 @@ class _Open:
     def __init__(self, filters: SessionFilters) -> None:
         self.filters = filters
         self.parts: list[bytes] = []
+        self.mail_at_dot: MailStep | None = None
         self.task: asyncio.Task[None] | None = None
 
 
@@ -150,7 +151,10 @@ class _Service:
                 filters = SessionFilters(self._catalog, self._settings, value.client, running)
                 self._sessions[value.session] = _Open(filters)
             session = self._sessions[value.session]
-            session.task = self._tasks.start(self._step(session, value), "filter-step")
+            if isinstance(value, MailStep) and value.is_at_dot:
+                session.mail_at_dot = value
+            else:
+                session.task = self._tasks.start(self._step(session, value), "filter-step")
 
     def _set_up(self, setup: FilterSetup) -> None:
         logging.getLogger().setLevel(setup.log_level)
@@ -191,13 +195,24 @@ class _Service:
                 case RcptStep():
                     result = await session.filters.rcpt(step)
                 case DataStep():
-                    content, session.parts = b"".join(session.parts), []
-                    result, head = await session.filters.message(step, content)
-                    for frame in part_frames(step.session, [head]):
-                        self._parent.send(frame)
+                    result = await self._message(session, step)
             self._parent.send(value_frame(result))
         finally:
             session.task = None
+        if session.mail_at_dot is not None:
+            self._end_session(step.session)
+
+    async def _message(self, session: _Open, step: DataStep) -> StepResult:
+        """Check a message, and send its new beginning."""
+        content, session.parts = b"".join(session.parts), []
+        if session.mail_at_dot is not None:
+            result = await session.filters.mail(session.mail_at_dot)
+            if result.refusal:
+                return result
+        result, head = await session.filters.message(step, content)
+        for frame in part_frames(step.session, [head]):
+            self._parent.send(frame)
+        return result
 
     def _end_session(self, number: int) -> None:
         session = self._sessions.pop(number, None)

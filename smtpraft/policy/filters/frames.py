@@ -7,7 +7,7 @@ the structs below, in MessagePack. The body of a `PART` frame is `session u64 | 
     FilterSetup     after RELEASE               Started         the filters are created
     MailStep        ─┐                          AtWork          a filter begins a step, or makes progress
     RcptStep         ├─ one at a time           PART…           the new beginning of a changed message
-    PART… DataStep  ─┘  for each session        StepResult      one for each step
+    PART… DataStep  ─┘  for each session        StepResult      one for each step, but see `is_at_dot`
     EndSession      also cancels its step       LogLine
     DropMessage     after a first half
     ProbeStep       in a session of its own
@@ -60,6 +60,8 @@ class MailStep(_Value, frozen=True):
     skipped: list[int]
     """The filters that this transaction passes unchecked, as indexes of `config.configured_filters`."""
     skips_sender_checks: bool = False
+    is_at_dot: bool = False
+    """True if the step has no result of its own. It runs with the `DataStep` that follows, which ends the session."""
 
 
 class RcptStep(_Value, frozen=True):

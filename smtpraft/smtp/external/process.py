@@ -216,6 +216,12 @@ class FilterProcess:
         """True if there is a process, or one is being started."""
         return bool(self._tasks.running)
 
+    @property
+    def is_working(self) -> bool:
+        """True if the process takes steps now, and no filter has failed its last probe or its last message."""
+        link = self._link
+        return link is not None and link.ready.done() and not link.lost and self._health.is_sound
+
     def start(self) -> FilterLink:
         """Start the process unless it runs. Return its link, which takes steps once it is `ready`."""
         last = self._link
@@ -255,9 +261,12 @@ class FilterProcess:
         link.sessions.add(session)
         return link, session
 
-    def close_session(self, link: FilterLink, session: int) -> None:
-        """End a session."""
-        link.end_session(session)
+    def close_session(self, link: FilterLink, session: int, *, is_known: bool = True) -> None:
+        """End a session. Without `is_known`, the process has no such session, and is not woken."""
+        if is_known:
+            link.end_session(session)
+        else:
+            link.sessions.discard(session)
         self._stop_if_unused()
 
     def retire(self) -> None:

@@ -3,6 +3,10 @@
 If the process is lost, the filter that was at work on a transaction has failed it. Every other transaction is repeated
 in a new process, from its MAIL on, and so is one whose failed filter has `failure = "accept"`, without that filter.
 
+The sender checks refuse nothing. So if they are the only filter, and neither the greylist nor a rule reads their
+results, the process hears of a transaction only at its final dot: one round trip in place of three or more. While the
+process is not known to work, MAIL and RCPT still ask it, so that a failure defers the mail before it is transferred.
+
 Invariant: a message passes only with a result from the filter process, or if all of its filters may be skipped.
 
 A filter's 421 ends the session. A changed message gets CRLF line ends, and its unqualified envelope addresses get
@@ -61,6 +65,8 @@ class _Conversation:
         self.facts = facts
         self.link: FilterLink | None = None
         self.number = 0
+        self.is_known = False
+        """True if the process has a session with this number. Either way, the number keeps a retired process alive."""
         self._process = process
         self.begin("", "", [])
 
@@ -83,20 +89,29 @@ class _Conversation:
         """If set, the verdict on all further commands of the transaction: the process is not asked again."""
 
     def open(self) -> FilterLink:
-        self.close()
-        link, self.number = self._process.open_session()
-        self.link = link
-        return link
+        """Return the session's link. If there is none, or if it is lost, take a new link and a new number."""
+        if self.link is None or self.link.lost:
+            self.close()
+            self.link, self.number = self._process.open_session()
+        return self.link
 
     def close(self) -> None:
         self.is_message_kept = False
         if self.link is not None:
-            self._process.close_session(self.link, self.number)
+            self._process.close_session(self.link, self.number, is_known=self.is_known)
             self.link = None
+            self.is_known = False
 
-    def mail_step(self) -> MailStep:
+    def mail_step(self, *, is_at_dot: bool = False) -> MailStep:
         return MailStep(
-            self.number, self.facts, self.trace, self.sender, self.options, self.skipped, self.skips_sender_checks
+            self.number,
+            self.facts,
+            self.trace,
+            self.sender,
+            self.options,
+            self.skipped,
+            self.skips_sender_checks,
+            is_at_dot,
         )
 
     def drop_message_at_end(self, envelope: Transaction) -> None:
@@ -127,17 +142,23 @@ class ExternalFilters(SmtpCheck):
         statistics: SmtpStatistics,
         process: FilterProcess,
         handler: TransactionHandler,
+        *,
+        has_halves: bool,
     ) -> None:
+        """`has_halves` is True if a rule needs the results of the sender checks, so that `SenderStage` runs too."""
         super().__init__(settings, services, None)
         self._statistics = statistics
         self._process = process
         self._handler = handler
+        self._has_halves = has_halves
         self._entries = [entry for _, entry in configured_filters(settings)]
         self._kinds = [kind for kind, _ in configured_filters(settings)]
+        self._is_dot_enough = self._kinds == [FilterKind.SENDER_CHECKS] and not settings.greylist_s and not has_halves
+        """True if no verdict on MAIL or RCPT depends on the filters, and the message takes a single step."""
 
-    def sender_stage(self) -> SenderStage:
-        """Return the check that runs the first half of a message's filters."""
-        return SenderStage(self)
+    def sender_stage(self) -> SenderStage | None:
+        """Return the check that runs the first half of a message's filters, if a rule needs it."""
+        return SenderStage(self) if self._has_halves else None
 
     def applies_to(self, client: Client) -> bool:
         return any(entry.applies_to(not client.rights.relay, client.port) for entry in self._entries)
@@ -157,6 +178,9 @@ class ExternalFilters(SmtpCheck):
         conversation.begin(envelope.trace, arguments.path.address, arguments.options)
         conversation.skips_sender_checks = FilterKind.SENDER_CHECKS.value in envelope.skips
         self._skip(conversation, envelope.skips)
+        if self._can_wait_for_dot(conversation):
+            conversation.open()
+            return PASS
         return self._mail(conversation, envelope)
 
     async def _mail(self, conversation: _Conversation, envelope: Transaction) -> str:
@@ -164,8 +188,15 @@ class ExternalFilters(SmtpCheck):
         envelope.spf_passed, envelope.is_listed = result.spf_passed, result.is_listed
         return result.refusal
 
-    async def rcpt(self, client: Client, envelope: Transaction, address: str) -> str:
-        conversation, options = _conversation_of(client), envelope.rcpt_options
+    def rcpt(self, client: Client, envelope: Transaction, address: str) -> Verdict:
+        conversation = _conversation_of(client)
+        if self._can_wait_for_dot(conversation):
+            conversation.recipients[address] = envelope.rcpt_options, []
+            return PASS
+        return self._rcpt(conversation, envelope, address)
+
+    async def _rcpt(self, conversation: _Conversation, envelope: Transaction, address: str) -> str:
+        options = envelope.rcpt_options
         skipped = self._named(envelope.skips_for(address))
         result, _ = await self._ask(conversation, "rcpt", lambda c: RcptStep(c.number, address, options, skipped))
         if not result.refusal:
@@ -206,6 +237,11 @@ class ExternalFilters(SmtpCheck):
             log.error("filters left an unusable envelope trace=%s reason=%r", envelope.trace, str(error))
             return FILTER_FAILED
         return PASS
+
+    def _can_wait_for_dot(self, conversation: _Conversation) -> bool:
+        """True if MAIL or RCPT passes without a step in the filter process."""
+        is_untouched = not conversation.is_known and conversation.outcome is None
+        return self._is_dot_enough and is_untouched and self._process.is_working
 
     def _domain_of_names(self) -> str:
         """Return the domain for a name that a filter writes without one. The host's own name rarely has mailboxes."""
@@ -292,18 +328,23 @@ class ExternalFilters(SmtpCheck):
     async def _attempt(
         self, conversation: _Conversation, step: str, command: _Command, content: Sequence[bytes]
     ) -> tuple[StepResult, list[bytes]]:
-        link = conversation.link
-        if link is None or link.lost:
-            link = conversation.open()
+        link = conversation.open()
+        is_at_dot = self._is_dot_enough and step == "message" and not conversation.is_known
+        if not conversation.is_known:
             if not link.ready.done():
                 await asyncio.shield(link.ready)
-            if step != "mail" and (refused := await self._repeat(conversation, link)):
+            conversation.is_known = True
+            if is_at_dot:
+                link.send(value_frame(conversation.mail_step(is_at_dot=True)))
+            elif step != "mail" and (refused := await self._repeat(conversation, link)):
                 conversation.outcome = FILTER_FAILED  # a reply that the client already has cannot be taken back
                 self._record(conversation, refused.events)
                 return StepResult(conversation.number, FILTER_FAILED), []
         value = command(conversation)
         is_kept, conversation.is_message_kept = conversation.is_message_kept, False
         result, head = await link.ask(value, () if is_kept else content)
+        if is_at_dot:
+            conversation.is_known = False
         conversation.is_message_kept = isinstance(value, DataStep) and value.is_first_half and not result.refusal
         self._record(conversation, result.events, value.address if isinstance(value, RcptStep) else "")
         if not result.refusal:

@@ -4,6 +4,8 @@
                        final dot ──┬── DKIM keys ────┼── alignment ──▶ remove forged fields, add ours
                                    └── DMARC policy ─┘
 
+If the node asks only at the final dot (see `smtp/external/stage.py`), SPF begins there, beside the other lookups.
+
 It never refuses: RFC 9989 §7.4 forbids that for `p=reject` alone. What DNS leaves open is `temperror`. Alignment has a
 share of the time to itself, or a forger's slow name server could use it all up and turn `fail` into `temperror`.
 
