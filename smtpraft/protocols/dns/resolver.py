@@ -155,16 +155,22 @@ class Resolver:
         """Return the TXT records of `name`, the pieces of each joined."""
         return await self._ask(name, "TXT", message.text)
 
+    def cached_texts(self, name: str) -> Found[str] | None:
+        """Return the result of `texts` if the cache has it."""
+        return self._cached((name.lower(), "TXT"))
+
     async def pointers(self, address: str) -> Found[str]:
         """Return the PTR records of an IP address."""
         return await self._ask(ipaddress.ip_address(address).reverse_pointer, "PTR", message.pointer)
 
-    async def _ask(self, name: str, type: str, read: Callable[[bytes], Record]) -> Found[Record]:
-        loop = asyncio.get_running_loop()
-        key = (name.lower(), type)
+    def _cached(self, key: tuple[str, str]) -> Found[Any] | None:
         kept = self._cache.get(key)
-        if kept is not None and loop.time() < kept[0]:
-            return kept[1]
+        return kept[1] if kept is not None and asyncio.get_running_loop().time() < kept[0] else None
+
+    async def _ask(self, name: str, type: str, read: Callable[[bytes], Record]) -> Found[Record]:
+        key = (name.lower(), type)
+        if (found := self._cached(key)) is not None:
+            return found
         task = self._asking.get(key)
         if task is None:  # concurrent callers share one question, which outlives a cancelled caller
             if len(self._asking) >= self._pending_max:

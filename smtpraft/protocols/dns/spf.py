@@ -16,6 +16,7 @@ from smtpraft.protocols.dns.spfrecord import (
     SpfDirective,
     SpfPermError,
     SpfRecord,
+    SpfRecordCache,
     SpfTempError,
     expand,
     is_spf,
@@ -53,12 +54,20 @@ def checked_domain(sender: str, helo: str) -> str:
     return dns_name(split(sender)[1] if sender else helo)
 
 
-async def evaluate(dns: AllDns, address: str, sender: str, helo: str = "", *, record: str | None = None) -> SpfVerdict:
+async def evaluate(
+    dns: AllDns,
+    address: str,
+    sender: str,
+    helo: str = "",
+    *,
+    record: str | None = None,
+    cache: SpfRecordCache | None = None,
+) -> SpfVerdict:
     """Return whether the client at `address` may send for `sender`. `record`, if given, replaces the domain's own."""
     domain = checked_domain(sender, helo)
     if not domain or not address:
         return SpfVerdict("none")
-    evaluation = _Evaluation(dns, address, split(sender)[0] or "postmaster", domain, helo)
+    evaluation = _Evaluation(dns, address, split(sender)[0] or "postmaster", domain, helo, cache)
     try:
         async with asyncio.timeout(TIME_S):
             return SpfVerdict(await evaluation.check_host(domain, record))
@@ -73,13 +82,18 @@ async def evaluate(dns: AllDns, address: str, sender: str, helo: str = "", *, re
 class _Evaluation:
     """One client and sender, and what they have used of the limits. Methods raise SpfTempError and SpfPermError."""
 
-    def __init__(self, dns: AllDns, address: str, local_part: str, domain: str, helo: str) -> None:
+    def __init__(
+        self, dns: AllDns, address: str, local_part: str, domain: str, helo: str, cache: SpfRecordCache | None
+    ) -> None:
         client = ipaddress.ip_address(address.partition("%")[0])
         if isinstance(client, ipaddress.IPv6Address):
             client = client.ipv4_mapped or client
         self._dns = dns
+        self._cache = cache
         self._client = client
         self._is_ipv6 = client.version == 6
+        self._number = int(client)
+        self._width_bits = client.max_prefixlen
         self._macros = {
             "s": f"{local_part}@{domain}",
             "l": local_part,
@@ -103,7 +117,11 @@ class _Evaluation:
             [text] = texts
         record = self._parse(text)
         for directive in record.directives:
-            if await self._matches(directive, domain):
+            if directive.network:  # most terms; they need no coroutine
+                matches = self._is_in(directive.network, self._prefix_bits(directive))
+            else:
+                matches = await self._matches(directive, domain)
+            if matches:
                 return directive.result
         if record.redirect:
             return await self._follow("redirect=", await self._target(record.redirect, domain))
@@ -117,7 +135,7 @@ class _Evaluation:
             or self._texts.count("%{p") > REVERSE_MACROS_MAX
         ):
             raise SpfPermError("the records are too long, or have too many macros")
-        return parse(text)
+        return parse(text) if self._cache is None else self._cache.parse(text)
 
     async def _follow(self, term: str, domain: str) -> str:
         result = await self.check_host(domain)
@@ -128,11 +146,10 @@ class _Evaluation:
     # The mechanisms (§5).
 
     async def _matches(self, directive: SpfDirective, domain: str) -> bool:
-        bits = directive.ipv6_bits if self._is_ipv6 else directive.ipv4_bits
+        """True if the client matches a mechanism other than `ip4` and `ip6`."""
+        bits = self._prefix_bits(directive)
         if directive.mechanism == "all":
             return True
-        if directive.network:
-            return self._is_in([directive.network], bits)
         name = await self._target(directive.target, domain)
         match directive.mechanism:
             case "include":
@@ -140,7 +157,7 @@ class _Evaluation:
             case "exists":
                 return bool(self._term_answer(await self._dns.addresses(name, ipv6=False)))
             case "a":
-                return self._is_in(map(packed, self._term_answer(await self._addresses(name))), bits)
+                return self._is_near(self._term_answer(await self._addresses(name)), bits)
             case "mx":
                 return await self._is_exchanger(name, bits)
             case _:
@@ -151,7 +168,7 @@ class _Evaluation:
         if len(exchangers) > HOSTS_MAX:
             raise SpfPermError(f"{domain} has more than {HOSTS_MAX} MX records")
         for _, host in sorted(exchangers):
-            if host and self._is_in(map(packed, _answer(await self._addresses(host))), bits):
+            if host and self._is_near(_answer(await self._addresses(host)), bits):
                 return True
         return False
 
@@ -164,12 +181,17 @@ class _Evaluation:
                     self._client_names.append(name.lower())
         return self._client_names
 
-    def _is_in(self, networks: Iterable[bytes], bits: int) -> bool:
-        """True if the client's address has the same first `bits` as one of `networks`."""
-        client, width = int(self._client), self._client.max_prefixlen
-        return any(
-            8 * len(each) == width and not (int.from_bytes(each) ^ client) >> (width - bits) for each in networks
-        )
+    def _prefix_bits(self, directive: SpfDirective) -> int:
+        return directive.ipv6_bits if self._is_ipv6 else directive.ipv4_bits
+
+    def _is_near(self, addresses: Iterable[str], bits: int) -> bool:
+        """True if the client's address has the same first `bits` as one of `addresses`."""
+        return any(self._is_in(packed(each), bits) for each in addresses)
+
+    def _is_in(self, network: bytes, bits: int) -> bool:
+        """True if the client's address has the same family and the same first `bits` as `network`."""
+        width = self._width_bits
+        return 8 * len(network) == width and not (int.from_bytes(network) ^ self._number) >> (width - bits)
 
     # Lookups and their limits (§4.6.4).
 

@@ -10,12 +10,19 @@ from __future__ import annotations
 
 import re
 import socket
+import sys
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
+from smtpraft.runtime.cache import ByteCache
+
 VERSION: Final = "v=spf1"
 NAME_CHARS_MAX: Final = 253  # §7.3
+CACHE_BYTES_MAX: Final = 4 * 1024 * 1024  # about 2,000 typical records
+CACHED_RECORD_BYTES_MAX: Final = 64 * 1024  # larger records are not cached: a few would evict all others
+_ENTRY_BYTES: Final = 500  # the memory of a cache entry, without its text and its directives
+_DIRECTIVE_BYTES: Final = 250  # the memory of a directive, without the characters of its target
 
 _RESULTS: Final = {"": "pass", "+": "pass", "-": "fail", "~": "softfail", "?": "neutral"}
 _ESCAPES: Final = {"%%": "%", "%_": " ", "%-": "%20"}
@@ -54,6 +61,23 @@ class SpfRecord(NamedTuple):
 
     directives: list[SpfDirective]
     redirect: str
+
+
+class SpfRecordCache:
+    """The records that were parsed last, by their text. Strangers choose the texts, so the bound is in bytes."""
+
+    def __init__(self) -> None:
+        self._records: ByteCache[str, SpfRecord] = ByteCache(CACHE_BYTES_MAX)
+
+    def parse(self, text: str) -> SpfRecord:
+        """Like the function `parse`. The caller must not change the record."""
+        record = self._records.get(text)
+        if record is None:
+            record = parse(text)
+            size_bytes = _ENTRY_BYTES + 2 * sys.getsizeof(text) + _DIRECTIVE_BYTES * len(record.directives)
+            if size_bytes <= CACHED_RECORD_BYTES_MAX:
+                self._records.put(text, record, size_bytes)
+        return record
 
 
 def is_spf(text: str) -> bool:

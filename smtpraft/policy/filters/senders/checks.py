@@ -29,13 +29,14 @@ from typing import Final, TypeVar
 
 from smtpraft.policy.filters.interface import PASSED, ClientFacts, Decision, FilteredMail, FilterSession, MailFilter
 from smtpraft.policy.filters.senders.authors import AuthorDomains, author_domains
-from smtpraft.policy.filters.senders.dmarc import Identifier, dmarc_result, find_policy
+from smtpraft.policy.filters.senders.dmarc import AuthorPolicy, Identifier, dmarc_result, find_policy
 from smtpraft.policy.filters.senders.forged import without_forged
 from smtpraft.policy.filters.senders.lookups import PENDING_MAX, TimedLookups, dns_wait_s
 from smtpraft.policy.filters.senders.results import SenderResults, results_field
 from smtpraft.protocols.dkim.verifier import DkimResult, PendingSignature, examine, verify
 from smtpraft.protocols.dns import spf
-from smtpraft.protocols.dns.resolver import Kind, Resolver
+from smtpraft.protocols.dns.resolver import Found, Kind, Resolver
+from smtpraft.protocols.dns.spfrecord import SpfRecordCache
 from smtpraft.protocols.mail.hostdomain import HOSTNAME_DEFAULT
 from smtpraft.protocols.mail.mailbox import dns_name
 
@@ -58,6 +59,7 @@ class SenderChecks(MailFilter):
         """
         self.authserv_id = next(filter(None, map(dns_name, ids)), HOSTNAME_DEFAULT)
         self.resolver = Resolver(nameservers, pending_max=PENDING_MAX)
+        self.spf_records = SpfRecordCache()
         self.wait_s = dns_wait_s(step_s, WAIT_S)
         self.waits_at_mail = waits_at_mail
 
@@ -75,10 +77,11 @@ class _Session(FilterSession):
     async def mail(self, mail: FilteredMail) -> Decision:
         if mail.skips_sender_checks:
             return PASSED
-        evaluation = spf.evaluate(self._checks.resolver, self._client.address, mail.sender, self._client.helo)
+        checks, client = self._checks, self._client
+        evaluation = spf.evaluate(checks.resolver, client.address, mail.sender, client.helo, cache=checks.spf_records)
         self._spf = asyncio.create_task(evaluation, name="spf")
-        if self._checks.waits_at_mail:
-            mail.spf_passed = await self._spf_result(self._checks.wait_s) == "pass"
+        if checks.waits_at_mail:
+            mail.spf_passed = await self._spf_result(checks.wait_s) == "pass"
         return PASSED
 
     async def message(self, mail: FilteredMail) -> Decision:
@@ -88,19 +91,18 @@ class _Session(FilterSession):
             mail.content = await _reading(without_forged, mail.content, checks.authserv_id)
             return PASSED
         signatures, authors, content = await _reading(_read, mail.content, checks.authserv_id)
-        first_wait_s = checks.wait_s * (1 - ALIGNMENT_SHARE)
-        dns = TimedLookups(checks.resolver, first_wait_s)
+        dns = TimedLookups(checks.resolver, checks.wait_s * (1 - ALIGNMENT_SHARE))
         async with asyncio.TaskGroup() as tasks:
-            verifying = [tasks.create_task(_dkim_result(dns, each), name="dkim") for each in signatures]
-            finding = [tasks.create_task(find_policy(dns, each), name="dmarc") for each in authors.domains]
-            spf_result = await self._spf_result(first_wait_s)
+            verifying = [self._begin_dkim(tasks, dns, each) for each in signatures]
+            policies = await _find_policies(dns, authors.domains)
+            spf_result = await self._spf_result(dns.left_s)
         self.close()
-        dkim = tuple(task.result() for task in verifying)
+        dkim = tuple(each if isinstance(each, DkimResult) else each.result() for each in verifying)
         spf_domain = spf.checked_domain(mail.sender, self._client.helo)
         dmarc, author = await dmarc_result(
             TimedLookups(checks.resolver, checks.wait_s * ALIGNMENT_SHARE),
             authors,
-            [task.result() for task in finding],
+            policies,
             Identifier(spf_domain, spf_result),
             [Identifier(each.domain, each.result) for each in dkim],
         )
@@ -116,6 +118,20 @@ class _Session(FilterSession):
         if self._spf is not None:
             self._spf.cancel()
             self._spf = None
+
+    def _begin_dkim(
+        self, tasks: asyncio.TaskGroup, dns: TimedLookups, signature: DkimResult | PendingSignature
+    ) -> DkimResult | asyncio.Task[DkimResult]:
+        """Return a signature's result, or a task for it if its key must be looked up."""
+        if isinstance(signature, DkimResult):
+            return signature
+        if key := self._checks.resolver.cached_texts(signature.key_name):
+            return _dkim_result(signature, key)
+
+        async def look_up() -> DkimResult:
+            return _dkim_result(signature, await dns.texts(signature.key_name))
+
+        return tasks.create_task(look_up(), name="dkim")
 
     async def _spf_result(self, wait_s: float) -> str:
         task = self._spf
@@ -138,10 +154,14 @@ def _read(content: bytes, authserv_id: str) -> tuple[list[DkimResult | PendingSi
     return examine(content, time.time()), author_domains(content), without_forged(content, authserv_id)
 
 
-async def _dkim_result(dns: TimedLookups, signature: DkimResult | PendingSignature) -> DkimResult:
-    if isinstance(signature, DkimResult):
-        return signature
-    found = await dns.texts(signature.key_name)
-    if found.kind is Kind.FAILED:
+async def _find_policies(dns: TimedLookups, domains: Sequence[str]) -> list[AuthorPolicy]:
+    """Return the policy of each domain. The usual single domain needs no task."""
+    if len(domains) == 1:
+        return [await find_policy(dns, domains[0])]
+    return await asyncio.gather(*(find_policy(dns, each) for each in domains))
+
+
+def _dkim_result(signature: PendingSignature, key: Found[str]) -> DkimResult:
+    if key.kind is Kind.FAILED:
         return signature.ended("temperror", "DNS did not answer")
-    return verify(signature, found.records)
+    return verify(signature, key.records)

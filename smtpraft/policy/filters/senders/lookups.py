@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable
 from typing import Final
 
-from smtpraft.protocols.dns.resolver import Dns, Found, Kind
+from smtpraft.protocols.dns.resolver import Found, Kind, Resolver
 
 PENDING_MAX: Final = 2000  # lookups of one filter that are running or waiting; strangers choose the names
 
@@ -21,13 +21,18 @@ def dns_wait_s(step_s: float, wait_s_max: float) -> float:
 class TimedLookups:
     """Lookups that all end within `wait_s` from now. Cached answers are still returned afterwards."""
 
-    def __init__(self, dns: Dns, wait_s: float) -> None:
+    def __init__(self, dns: Resolver, wait_s: float) -> None:
         self._dns = dns
         self._deadline = asyncio.get_running_loop().time() + wait_s
 
+    @property
+    def left_s(self) -> float:
+        """The time until the deadline; negative after it."""
+        return self._deadline - asyncio.get_running_loop().time()
+
     async def texts(self, name: str) -> Found[str]:
         """Return the TXT records of `name`."""
-        return await self._in_time(self._dns.texts(name))
+        return self._dns.cached_texts(name) or await self._in_time(self._dns.texts(name))
 
     async def addresses(self, name: str) -> Found[str]:
         """Return the A records of `name`."""

@@ -216,6 +216,9 @@ class _Table:
     def __init__(self) -> None:
         self.waiting = 0
 
+    def cached_texts(self, name: str) -> None:
+        return None
+
     async def texts(self, name: str) -> Found[str]:
         self.waiting += 1
         try:
