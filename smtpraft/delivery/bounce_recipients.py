@@ -37,7 +37,7 @@ class Letter(NamedTuple):
     is_no_reply: bool = False
 
 
-class Addressing:
+class BounceRecipients:
     """Turns a notice into letters. One per node."""
 
     def __init__(self, routes: Callable[[], Routes], level: Callable[[], int], discarder: Callable[[str], str]) -> None:

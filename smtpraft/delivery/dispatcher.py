@@ -25,7 +25,7 @@ from smtpraft.delivery.couriers.local import MAILDIR_THREADS, DiscardCourier, Ma
 from smtpraft.delivery.couriers.network import Network
 from smtpraft.delivery.couriers.smtp import SmtpCourier
 from smtpraft.delivery.couriers.work_source import WorkSource
-from smtpraft.delivery.fairness import Flow, Turns
+from smtpraft.delivery.fairness import FairQueue, SenderRoute
 from smtpraft.delivery.interfaces import LeaseHolder
 from smtpraft.delivery.maildir import MaildirWriter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
@@ -80,8 +80,8 @@ class Dispatcher:
         self._tasks = tasks
         self._maildir = MaildirWriter(node.node_id)
         self._threads: ThreadPoolExecutor | None = None
-        self._waiting: Turns[DestinationQueue] = Turns()
-        self._crowded_out: Turns[DestinationQueue] = Turns()
+        self._waiting: FairQueue[DestinationQueue] = FairQueue()
+        self._crowded_out: FairQueue[DestinationQueue] = FairQueue()
         """Those that have had their turn, and found their share of the couriers used up."""
         self._has_freed = False  # a courier has ended since `_crowded_out` was last looked at
         self._starts_left = BEGUN_AT_ONCE
@@ -171,12 +171,14 @@ class Dispatcher:
                 self._start_timer = self._loop.call_at(self._starts_until, self._on_start_timer)
                 return
             if self._has_freed:
-                turn = self._crowded_out.pop(lambda flow, queue: queue.all_couriers.room(flow))
+                turn = self._crowded_out.pop(lambda sender_route, queue: queue.all_couriers.room(sender_route))
                 self._has_freed = turn is not None
                 if turn is not None:
-                    self._begin(turn[1], now, turn[0])
+                    sender_route, _, queue = turn
+                    self._begin(queue, now, sender_route)
             if (turn := self._waiting.pop()) is not None:
-                self._begin(turn[1], now, turn[0])
+                sender_route, _, queue = turn
+                self._begin(queue, now, sender_route)
 
     def _has_starts(self, now: float) -> bool:
         """True if a courier may start before the next pause."""
@@ -214,8 +216,8 @@ class Dispatcher:
             timer.cancel()
             self.kick(queue)
 
-    def _begin(self, queue: DestinationQueue, now: float, flow: Flow | None = None) -> None:
-        """Start or wake the couriers that `queue` needs. If it has waited, it is the turn of `flow`."""
+    def _begin(self, queue: DestinationQueue, now: float, sender_route: SenderRoute | None = None) -> None:
+        """Start or wake the couriers that `queue` needs. If it has waited, it is the turn of `sender_route`."""
         due = len(queue.ready)
         if self._source.draining or queue.suspended or not due or queue.is_down(now):
             return
@@ -231,15 +233,15 @@ class Dispatcher:
             due = self._growth.couriers_wanted(queue, due)
         while due and queue.slots < queue.slots_allowed(now):
             streams = queue.ready.streams()
-            flows: list[Flow] = [flow] if flow else []
-            flows += [(sender, queue.route) for sender, _ in streams]
+            sender_routes: list[SenderRoute] = [sender_route] if sender_route else []
+            sender_routes += [(sender, queue.route) for sender, _ in streams]
             if queue.transactions and queue.outage is None and not queue.slots:
-                flows.append((flows[0][0], WORKING))
-            flow_with_room = next(filter(queue.all_couriers.room, flows), None)
-            if flow_with_room is not None:
-                self._start_courier(queue, flow_with_room)
+                sender_routes.append((sender_routes[0][0], WORKING))
+            sender_route_with_room = next(filter(queue.all_couriers.room, sender_routes), None)
+            if sender_route_with_room is not None:
+                self._start_courier(queue, sender_route_with_room)
             elif queue.slots or not self._start_by_displacing(queue, streams):
-                self._crowd_out(queue, flows, streams)
+                self._crowd_out(queue, sender_routes, streams)
                 return
             due -= 1
 
@@ -265,22 +267,24 @@ class Dispatcher:
                     return task
         return None
 
-    def _start_courier(self, queue: DestinationQueue, flow: Flow, displaced: CourierTask | None = None) -> CourierTask:
-        """Start a courier. It counts in the share of `flow` until it ends, also while it sends other senders' mail."""
+    def _start_courier(
+        self, queue: DestinationQueue, sender_route: SenderRoute, displaced: CourierTask | None = None
+    ) -> CourierTask:
+        """Start a courier. It counts for `sender_route` until it ends, also while it sends other senders' mail."""
         queue.slots += 1
         queue.has_reserved_slot = False
-        queue.all_couriers.add(flow, 1)
+        queue.all_couriers.add(sender_route, 1)
         self._starts_left -= 1
         task = self._tasks.start(self._run_courier(queue, displaced), f"delivery {queue.destination}")
         self.couriers.add(task)
-        task.add_done_callback(partial(self._on_courier_done, queue, flow))
+        task.add_done_callback(partial(self._on_courier_done, queue, sender_route))
         return task
 
-    def _crowd_out(self, queue: DestinationQueue, flows: list[Flow], streams: list[Stream]) -> None:
-        for flow in dict.fromkeys(flows):
+    def _crowd_out(self, queue: DestinationQueue, sender_routes: list[SenderRoute], streams: list[Stream]) -> None:
+        for sender_route in dict.fromkeys(sender_routes):
             for sender, word in streams:
-                if sender == flow[0]:
-                    self._crowded_out.add(flow, queue, word, first=queue.has_reserved_slot)
+                if sender == sender_route[0]:
+                    self._crowded_out.add(sender_route, queue, word, first=queue.has_reserved_slot)
         if self._idle_timer is None:
             self._idle_timer = self._loop.call_later(CLOSE_IDLE_S, self._close_idle)
 
@@ -325,9 +329,9 @@ class Dispatcher:
             queue.slots -= 1
         self.kick(queue)  # a job may have become due while this courier was exiting
 
-    def _on_courier_done(self, queue: DestinationQueue, flow: Flow, task: CourierTask) -> None:
+    def _on_courier_done(self, queue: DestinationQueue, sender_route: SenderRoute, task: CourierTask) -> None:
         self.couriers.discard(task)
-        queue.all_couriers.add(flow, -1)
+        queue.all_couriers.add(sender_route, -1)
         if self._crowded_out:
             self._has_freed = True
             self.go_on()

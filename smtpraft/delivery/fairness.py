@@ -1,7 +1,7 @@
 """The one rule for all that a node's deliveries have in common: no sender and no route can use it up. No I/O.
 
-Mail gets more of a limit only while its sender and its route together hold less than is free (`Shares`). Where mail
-has to wait, the senders take turns (`Turns`). Within one sender's share and turns, so do its `streams`.
+Mail gets more of a limit only while its sender and its route together hold less than is free (`DynamicThreshold`).
+Where mail has to wait, the senders take turns (`FairQueue`). Within one sender's share and turns, so do its `streams`.
 
     one sender on one route                    at most a third
     one sender on all routes; one route        at most half
@@ -26,7 +26,7 @@ from smtpraft.spool.types import MessageInfo
 
 T = TypeVar("T")
 
-Flow = tuple[str, ...]
+SenderRoute = tuple[str, ...]
 """Whose mail it is: the name of its sender, and then that of its route. A limit may add more names."""
 
 NOTIFICATIONS: Final = "<>"
@@ -38,46 +38,44 @@ def sender_of(info: MessageInfo) -> str:
     return NOTIFICATIONS if info.is_bounce else info.auth or info.client_host
 
 
-class Shares:
-    """Counts how much of one limit each name of a flow holds."""
+class DynamicThreshold:
+    """Counts how much of one limit each sender and each route holds."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._held: dict[str, int] = {}
         self.used = 0
 
-    def room(self, flow: Flow) -> int:
-        """Return how much `flow` may take now, before its names hold as much as is free."""
+    def room(self, sender_route: SenderRoute) -> int:
+        """Return how much `sender_route` may take now, before its names hold as much as is free."""
         gap = self._limit - self.used
-        for name in flow:
+        for name in sender_route:
             gap -= self._held.get(name, 0)
-        return max(0, (gap + len(flow)) // (len(flow) + 1))
+        return max(0, (gap + len(sender_route)) // (len(sender_route) + 1))
 
-    def add(self, flow: Flow, amount: int) -> None:
-        """Record that `flow` has taken `amount`, or has given it back if that is negative."""
+    def add(self, sender_route: SenderRoute, amount: int) -> None:
+        """Record that `sender_route` has taken `amount`, or has given it back if that is negative."""
         held = self._held
         self.used += amount
-        for name in flow:
+        for name in sender_route:
             if total := held.get(name, 0) + amount:
                 held[name] = total
             else:
                 held.pop(name, None)
 
 
-class Turns(Generic[T]):
-    """A round-robin queue: the senders take turns, so do the flows of each, and so do the words of each flow.
+class FairQueue(Generic[T]):
+    """A round-robin queue: the senders take turns, so do the routes of each sender, and the words on each route.
 
     The waiters of one word keep their order. A destination with mail of several streams waits as each of them, and
     leaves all at its first turn.
     """
 
-    __slots__ = ("_places", "_senders", "last_word")
+    __slots__ = ("_places", "_senders")
 
     def __init__(self) -> None:
-        self._senders: dict[str, dict[Flow, dict[str, OrderedDict[T, None]]]] = {}
-        self._places: dict[T, set[tuple[Flow, str]]] = {}
-        self.last_word = NO_WORD
-        """The word whose turn the last `pop` was."""
+        self._senders: dict[str, dict[SenderRoute, dict[str, OrderedDict[T, None]]]] = {}
+        self._places: dict[T, set[tuple[SenderRoute, str]]] = {}
 
     def __len__(self) -> int:
         return len(self._places)
@@ -86,50 +84,54 @@ class Turns(Generic[T]):
         return iter(self._places)
 
     def streams(self) -> Iterator[Stream]:
-        """Yield the streams that wait, once for each of their flows."""
-        for sender, flows in self._senders.items():
-            for words in flows.values():
+        """Yield the streams that wait, once for each of their routes."""
+        for sender, sender_routes in self._senders.items():
+            for words in sender_routes.values():
                 for word in words:
                     yield sender, word
 
-    def add(self, flow: Flow, waiter: T, word: str = NO_WORD, *, first: bool = False) -> None:
-        """Let `waiter` wait in `flow` under `word`, unless it does; with `first`, ahead of the others there."""
-        words = self._senders.setdefault(flow[0], {}).setdefault(flow, {})
+    def add(self, sender_route: SenderRoute, waiter: T, word: str = NO_WORD, *, first: bool = False) -> None:
+        """Let `waiter` wait in `sender_route` under `word`, unless it does; with `first`, ahead of the others there."""
+        words = self._senders.setdefault(sender_route[0], {}).setdefault(sender_route, {})
         word = place_of(word, words)
         if word not in words:
             words[word] = OrderedDict()
         words[word][waiter] = None
         if first:
             words[word].move_to_end(waiter, last=False)
-        self._places.setdefault(waiter, set()).add((flow, word))
+        self._places.setdefault(waiter, set()).add((sender_route, word))
 
-    def pop(self, may_go: Callable[[Flow, T], object] = lambda flow, waiter: True) -> tuple[Flow, T] | None:
-        """Remove and return the waiter whose turn it is. A word is passed over if its first waiter may not go."""
-        for sender, flows in self._senders.items():
-            for flow, words in flows.items():
+    def pop(
+        self, may_go: Callable[[SenderRoute, T], object] = lambda sender_route, waiter: True
+    ) -> tuple[SenderRoute, str, T] | None:
+        """Remove the waiter whose turn it is. Return its sender and route, its word, and the waiter.
+
+        A word is passed over if its first waiter may not go.
+        """
+        for sender, sender_routes in self._senders.items():
+            for sender_route, words in sender_routes.items():
                 for word, waiters in words.items():
                     waiter = next(iter(waiters))
-                    if may_go(flow, waiter):
+                    if may_go(sender_route, waiter):
                         words[word] = words.pop(word)
-                        flows[flow] = flows.pop(flow)
+                        sender_routes[sender_route] = sender_routes.pop(sender_route)
                         self._senders[sender] = self._senders.pop(sender)
-                        self.last_word = word
                         self.discard(waiter)
-                        return flow, waiter
+                        return sender_route, word, waiter
         return None
 
     def discard(self, waiter: T) -> None:
-        """Remove `waiter` from all flows."""
-        for flow, word in self._places.pop(waiter, ()):
-            flows = self._senders[flow[0]]
-            words = flows[flow]
+        """Remove `waiter` from every place where it waits."""
+        for sender_route, word in self._places.pop(waiter, ()):
+            sender_routes = self._senders[sender_route[0]]
+            words = sender_routes[sender_route]
             del words[word][waiter]
             if not words[word]:
                 del words[word]
             if not words:
-                del flows[flow]
-            if not flows:
-                del self._senders[flow[0]]
+                del sender_routes[sender_route]
+            if not sender_routes:
+                del self._senders[sender_route[0]]
 
     def clear(self) -> None:
         """Remove all waiters."""

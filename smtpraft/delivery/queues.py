@@ -17,7 +17,7 @@ from smtpraft.delivery.addresses import canonical_domain
 from smtpraft.delivery.couriers.local import MAILDIR_THREADS
 from smtpraft.delivery.couriers.network import Network
 from smtpraft.delivery.dispatcher import COURIERS_MAX
-from smtpraft.delivery.fairness import Shares
+from smtpraft.delivery.fairness import DynamicThreshold
 from smtpraft.delivery.http.connection import ProgramConnector
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.rate_limits import Limits, Pace
@@ -76,7 +76,7 @@ class DestinationQueues:
         """`down_count` returns how many destinations wait for a probe. See `Delivery` for the other arguments."""
         self.routes = routes
         self.records = records
-        self._couriers = Shares(COURIERS_MAX)
+        self._couriers = DynamicThreshold(COURIERS_MAX)
         self._settings = settings
         self._rng = rng
         self._cluster_id = cluster_id

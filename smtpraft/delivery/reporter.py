@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from smtpraft.delivery.addresses import canonical_domain, split
 from smtpraft.delivery.attempt import NO_HOST, DeliveryStatus, RecipientResult, RemoteHost, Reply, TextUnavailable
-from smtpraft.delivery.bounce_recipients import Addressing, Letter
+from smtpraft.delivery.bounce_recipients import BounceRecipients, Letter
 from smtpraft.delivery.couriers.work_source import Answered, WorkSource
 from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
 from smtpraft.delivery.outcomes import (
@@ -83,7 +83,7 @@ class Reporter:
         on_room: Callable[[], None],
         on_store_refusal: Callable[[str], None],
         on_no_way_out: Callable[[Job, Recipient], bool],
-        addressing: Addressing,
+        bounce_recipients: BounceRecipients,
         find_recipients: FindRecipients | None = None,
         signer: QueueSigner | None = None,
     ) -> None:
@@ -102,7 +102,7 @@ class Reporter:
         self._on_store_refusal = on_store_refusal
         self._on_no_way_out = on_no_way_out
         self._find_recipients = find_recipients
-        self._addressing = addressing
+        self._bounce_recipients = bounce_recipients
         self._signer = signer
         self._records = source.route_records
         self._copies = source.copies
@@ -303,7 +303,7 @@ class Reporter:
             self._report(job, self._outcome_builder.with_notification(info, outcome, due, b""))
         else:
             find = partial(self._recipients_for, weight=weight)
-            letters = await self._addressing.letters(outcome, due, recipients or (), job.queue.destination, find)
+            letters = await self._bounce_recipients.letters(outcome, due, recipients or (), job.queue.destination, find)
             await self._write_and_report(job, outcome, letters)
         self.notices_weight -= weight
         self._on_room()
@@ -342,7 +342,7 @@ class Reporter:
         first, copy = written[0], written[-1]
         if copy is not first and first.bounce and copy.bounce:
             first = replace(first, copy=NoticeCopy(copy.bounce, copy.bounce_recipients, copy.is_no_reply))
-            if not (self._addressing.allows_copies and fits_one_command(first)):  # the copy then serves both
+            if not (self._bounce_recipients.allows_copies and fits_one_command(first)):  # the copy then serves both
                 first = _addressed(
                     copy, (*copy.bounce_recipients, *(first.bounce_recipients or (job.item.info.sender,)))
                 )

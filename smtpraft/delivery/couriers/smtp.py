@@ -155,7 +155,7 @@ class SmtpCourier:
 
     async def _work(self, job: Job) -> None:
         # After a failure, the slow path decides whether to connect at all.
-        may_connect = not self._has_hung_up and not self._queue.evidence.has_failures
+        may_connect = not self._has_hung_up and not self._queue.session_failures.has_failures
         if job.is_fast and is_simple(job) and may_connect and self._reusable_connection() is None:
             await self._attempt_first(job)
         elif job.item.info.size_bytes > LARGE_BYTES:
@@ -310,9 +310,9 @@ class SmtpCourier:
                 return
             # A notification has at most one part. Its body shows whether it is about a report.
             info = rewriter.envelope(info, await text.read_all() if info.is_bounce else text.content, address)
-        if queue.evidence.has_failures and begun is None and info.forwarded is None:
+        if queue.session_failures.has_failures and begun is None and info.forwarded is None:
             sender = job.item.info.sender if self._is_own_at_relay(job) else info.sender
-            refusal = queue.evidence.refusal_of(sender, self._loop.time())
+            refusal = queue.session_failures.refusal_of(sender, self._loop.time())
             if refusal is not None:
                 answered += [(recipient, refusal) for recipient in pending]
                 pending.clear()
@@ -320,7 +320,7 @@ class SmtpCourier:
                 return
         fallback = ServerFallback(pending, answered)
         try:
-            silent = queue.evidence.unanswered.pop(info.id, None) if begun is None else None
+            silent = queue.session_failures.unanswered.pop(info.id, None) if begun is None else None
             if silent is not None and self._has_other_than(silent.server):
                 fallback.skip(silent.server, silent.answer)
                 server: Server | None = silent.server
@@ -425,14 +425,15 @@ class SmtpCourier:
 
     def _has_other_than(self, server: Server) -> bool:
         return (
-            self._queue.servers.has_other({server}) and self._loop.time() >= self._queue.evidence.fallbacks_paused_until
+            self._queue.servers.has_other({server})
+            and self._loop.time() >= self._queue.session_failures.fallbacks_paused_until
         )
 
     def _may_fall_back(self, fallback: ServerFallback, server: Server) -> bool:
         return fallback.wants_preferred_server or (
             fallback.wants_other_server
             and self._queue.servers.has_other({*fallback.asked, server})
-            and (fallback.has_broken or self._loop.time() >= self._queue.evidence.fallbacks_paused_until)
+            and (fallback.has_broken or self._loop.time() >= self._queue.session_failures.fallbacks_paused_until)
         )
 
     async def _fall_back(
@@ -462,14 +463,14 @@ class SmtpCourier:
             self._leave()
         if server is None:
             self._peer = peer
-            queue.evidence.found_no_other(self._loop.time())
+            queue.session_failures.found_no_other(self._loop.time())
         return server
 
     def _act(self, job: Job, info: MessageInfo, fallback: ServerFallback) -> None:
-        """Do what `Evidence` says of a finished attempt's servers. `info` is the message as it was sent."""
+        """Do what `SessionFailures` says of a finished attempt's servers. `info` is the message as it was sent."""
         queue, first = self._queue, fallback.first
         is_own_at_relay = self._is_own_at_relay(job)
-        scope, is_tried_last = queue.evidence.ended(
+        scope, is_tried_last = queue.session_failures.ended(
             job.item.info if is_own_at_relay else info,
             fallback,
             self._loop.time(),
@@ -486,7 +487,7 @@ class SmtpCourier:
             self._leave()  # a new login may help
 
     def _is_own_at_relay(self, job: Job) -> bool:
-        """True for own mail at a relay. `Evidence` knows it by its original sender, whatever `send_as` makes of it."""
+        """True for own mail at a relay. `SessionFailures` knows it by its sender as it was before `send_as`."""
         records, info = self._source.route_records, job.item.info
         return info.sender != "" and records.is_relay(self._queue.destination) and records.is_own(info)
 

@@ -54,7 +54,7 @@ def scope_of_all(failures: Sequence[Failure]) -> FailureScope:
     return FailureScope.SENDER if len(domains) == 1 else FailureScope.SERVER
 
 
-class Evidence:
+class SessionFailures:
     """The failures of one destination's servers since a transaction ended normally. The caller passes the time."""
 
     def __init__(self, pause_s: Callable[[], float]) -> None:

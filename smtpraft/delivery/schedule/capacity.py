@@ -87,7 +87,7 @@ class Capacity:
         """Make room for a message, or enter it in the backlog. `is_refill` is True if it has just left its backlog."""
         if due_ms > now_ms:
             return self._admit_later(info, weight, due_ms)
-        if (self._memory.shares.used + weight) * 2 <= self._loaded_max:
+        if (self._memory.threshold.used + weight) * 2 <= self._loaded_max:
             return _FITS
         queues = self._spill_queues(info, now_ms)
         is_behind = not is_refill and all(self._backlog.has_older(queue, stream) for queue in queues)
@@ -112,7 +112,7 @@ class Capacity:
         memory = self._memory
         if all(_has_enough_to_connect(queue, stream) for queue in queues):
             return False
-        if self.make_room(weight, now_ms) or memory.shares.room((stream[0], queues[0].route)) >= weight:
+        if self.make_room(weight, now_ms) or memory.threshold.room((stream[0], queues[0].route)) >= weight:
             return True
         return memory.holdings.is_light(stream, weight) and self._evict_heavy(stream, weight, queues[0], now_ms)
 
@@ -217,7 +217,7 @@ class Capacity:
         """Evict the newest due messages of a heavy stream on the route of `queue`. Return whether `weight` is freed."""
         memory = self._memory
         for item in list(itertools.islice(reversed(memory.items.values()), CANDIDATES_MAX)):
-            yields = item.flow[1] == queue.route and memory.holdings.yields_to(item.stream, light)
+            yields = item.sender_route[1] == queue.route and memory.holdings.yields_to(item.stream, light)
             if yields and _states_of(item) - {JobState.WAITING} == {JobState.READY}:
                 for other in self._spill_queues(item.info, now_ms):
                     self._backlog.spill_first((other, item.stream), [number_of(item.info.id)], item.weight)

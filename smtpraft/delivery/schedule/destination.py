@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smtpraft.delivery.attempt import FailureScope, RecipientResult
-from smtpraft.delivery.fairness import Shares, sender_of
-from smtpraft.delivery.judge.blame import Evidence
+from smtpraft.delivery.fairness import DynamicThreshold, sender_of
+from smtpraft.delivery.judge.blame import SessionFailures
 from smtpraft.delivery.rate_limits import Pace
 from smtpraft.delivery.routes import Destination
 from smtpraft.delivery.schedule.large_mail import LargeMail
@@ -71,7 +71,7 @@ class DestinationQueue:
         jitter: Callable[[], float],
         probe_s_min: Callable[[], float] = lambda: PROBE_S_MIN,
         servers: ServerSet | None = None,
-        couriers: Shares | None = None,
+        couriers: DynamicThreshold | None = None,
     ) -> None:
         """The back-off between probes doubles from `probe_s_min()` up to `probe_s` seconds.
 
@@ -84,8 +84,8 @@ class DestinationQueue:
         self.servers: ServerSet = servers or servers_of(destination)
         """The servers to connect to, for SMTP and LMTP."""
         self.route = "route mx:" if destination.mx else f"route {destination}"
-        """Its route's name in a `Flow`. All domains are one route."""
-        self.all_couriers = couriers or Shares(1)
+        """Its route's name in a `SenderRoute`. All domains are one route."""
+        self.all_couriers = couriers or DynamicThreshold(1)
         self.ready: Ready[Job] = Ready()
         self.loaded = 0
         """The number of jobs in memory."""
@@ -103,7 +103,8 @@ class DestinationQueue:
         self.overdue_mark = 0
         """Until `ready.popped` reaches this, the jobs in `ready` have waited long enough to get new connections."""
         self._probe_s = probe_s = min(max(probe_s, PROBE_S_MIN), PROBE_S_MAX)
-        self.evidence = Evidence(lambda: min(probe_s, probe_s_min()))  # `self` there would be a reference cycle
+        # `self` in the lambda would be a reference cycle.
+        self.session_failures = SessionFailures(lambda: min(probe_s, probe_s_min()))
         self.idle: list[Callable[[], None]] = []
         """One callback per idle courier with an open connection; calling it wakes the courier."""
         self.outage: Outage | None = None
@@ -224,15 +225,15 @@ class DestinationQueue:
         """Record a transaction that ended normally, whatever its result. Return whether that ends an outage."""
         self.strikes = 0
         self.transactions += 1
-        if self.evidence.has_failures:
-            self.evidence.clear()
+        if self.session_failures.has_failures:
+            self.session_failures.clear()
         ended = self.outage is not None
         self.outage = None
         return ended
 
     def probe_now(self) -> None:
         """Allow the next probe at once, for an operator's flush."""
-        self.evidence.end_pauses()
+        self.session_failures.end_pauses()
         if self.outage is not None:
             self.outage = Outage(self.outage.since, self.outage.answer, 0, 0.0)
 
@@ -284,7 +285,7 @@ class Item:
     """A message in memory."""
 
     __slots__ = (
-        *("flow", "gone", "info", "jobs", "passed_trial", "routing"),
+        *("gone", "info", "jobs", "passed_trial", "routing", "sender_route"),
         *("stream", "is_stale", "weight", "workers_lost"),
     )
 
@@ -292,9 +293,9 @@ class Item:
         self.info = info
         self.stream: Stream = (sender_of(info), word)
         self.jobs: dict[DestinationQueue, Job] = {}
-        self.flow: tuple[str, ...] = ()
+        self.sender_route: tuple[str, ...] = ()
         self.weight = 0
-        """What it adds to `Schedule.loaded`, in the share of `flow`."""
+        """What it adds to `Schedule.loaded`, in the share of `sender_route`."""
         self.routing = routing
         """The number of the routing table by which the recipients are grouped into `jobs`."""
         self.gone = False

@@ -64,7 +64,7 @@ class FastJobs:
             job.origin, job.expand = origin, self._expand_job
             jobs.append(job)
             queue.loaded += 1
-        self._memory.shares.add((client, jobs[0].queue.route), len(addresses))
+        self._memory.threshold.add((client, jobs[0].queue.route), len(addresses))
         if jobs[0].queue.destination.mx:
             self._memory.holdings.add(stream, len(addresses))
         return jobs
@@ -91,7 +91,7 @@ class FastJobs:
                 return
             recipient_count += len(other.ordinals)
         first = self._fast.pop(job.id)[0]
-        self._memory.shares.add((first.stream[0], first.queue.route), -recipient_count)
+        self._memory.threshold.add((first.stream[0], first.queue.route), -recipient_count)
         if first.queue.destination.mx:
             self._memory.holdings.add(first.stream, -recipient_count)
 
@@ -99,7 +99,7 @@ class FastJobs:
         """Turn the fast jobs of a message into the ordinary ones that they would be by now."""
         jobs = self._fast.pop(message)
         item = self._memory.items[message] = self._item_for(jobs[0])
-        item.flow, item.weight = (item.stream[0], jobs[0].queue.route), len(item.info.recipients)
+        item.sender_route, item.weight = (item.stream[0], jobs[0].queue.route), len(item.info.recipients)
         if not jobs[0].queue.destination.mx:
             self._memory.holdings.add(item.stream, item.weight)
         for job in jobs:

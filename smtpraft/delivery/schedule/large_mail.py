@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-from smtpraft.delivery.fairness import Turns
+from smtpraft.delivery.fairness import FairQueue
 from smtpraft.delivery.streams import Stream
 
 LARGE_BYTES: Final = 1024 * 1024
@@ -31,7 +31,7 @@ class LargeMail(Generic[_Job]):
         self._is_due = is_due
         self.attempts = 0
         """The number of large attempts that are running."""
-        self.waiting: Turns[_Job] = Turns()
+        self.waiting: FairQueue[_Job] = FairQueue()
         self._returned: _Job | None = None
         """The job that `next_job` has returned last."""
 
@@ -54,7 +54,7 @@ class LargeMail(Generic[_Job]):
             return None
         self._returned = None
         while self._returned is None and (turn := self.waiting.pop()) is not None:
-            _, job = turn
+            _, _, job = turn
             if self._is_due(job):
                 self._returned = job
         return self._returned

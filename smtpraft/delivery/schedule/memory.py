@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from smtpraft.delivery.fairness import Shares
+from smtpraft.delivery.fairness import DynamicThreshold
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
 from smtpraft.delivery.schedule.destination import DestinationQueue, Item, Job, JobState
 from smtpraft.delivery.schedule.waiting import WaitingJobs
@@ -21,7 +21,7 @@ _GONE: Final = JobState.GONE  # a look-up in the enum is slow
 class LoadedMessages:
     """The messages in memory. `make_queue` creates the queue of a new destination.
 
-    Invariant: `shares.used` is the weight of all of them, and each queue's `loaded` is the number of its jobs.
+    Invariant: `threshold.used` is the weight of all of them, and each queue's `loaded` is the number of its jobs.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class LoadedMessages:
         """The messages that have fast jobs. None of them is in `items`."""
         self.queues: dict[Destination, DestinationQueue] = {}
         self.waiting = WaitingJobs()
-        self.shares = Shares(3 * loaded_max)
+        self.threshold = DynamicThreshold(3 * loaded_max)
         self.holdings = Holdings()
         """The weight of each stream. Fast jobs count only for `mx:`, which saves relayed mail the time."""
 
@@ -50,7 +50,7 @@ class LoadedMessages:
     @property
     def loaded(self) -> int:
         """The weight of all messages in memory."""
-        return self.shares.used
+        return self.threshold.used
 
     def destination_of(self, info: MessageInfo, recipient: Recipient) -> Destination:
         """Return where a recipient's mail goes by the current routes."""
@@ -72,7 +72,7 @@ class LoadedMessages:
 
     def weigh(self, item: Item, weight: int) -> None:
         """Set the weight of `item`."""
-        self.shares.add(item.flow, weight - item.weight)
+        self.threshold.add(item.sender_route, weight - item.weight)
         self.holdings.add(item.stream, weight - item.weight)
         item.weight = weight
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.delivery.fairness import Flow
+from smtpraft.delivery.fairness import SenderRoute
 from smtpraft.delivery.schedule.backlog import SPILLED_MAX, Backlog, BacklogKey, ById, ByNumber, ByTime, Search
 from smtpraft.delivery.schedule.capacity import EVICT_AT_ONCE, EVICTION_PAUSE_MS, Capacity
 from smtpraft.delivery.schedule.memory import LoadedMessages
@@ -181,15 +181,15 @@ class Paging:
         asked_weight = 0
         left_count = SEARCH_MESSAGES
 
-        def fits(flow: Flow, key: BacklogKey) -> bool:
+        def fits(sender_route: SenderRoute, key: BacklogKey) -> bool:
             weight = self._weight_in(key)
             room_min = 1 if self._memory.holdings.is_light(key[1], weight) else batch_weight  # urgent mail never waits
-            return self._room(flow) >= max(room_min, asked_weight + weight)
+            return self._room(sender_route) >= max(room_min, asked_weight + weight)
 
         while left_count > 0 and asked_weight < REFILL_WEIGHT and (turn := refills.waiting.pop(fits)) is not None:
-            flow, key = turn
+            sender_route, _, key = turn
             weight = self._weight_in(key)
-            fitting_count = min(self._room(flow) - asked_weight, REFILL_WEIGHT) // weight
+            fitting_count = min(self._room(sender_route) - asked_weight, REFILL_WEIGHT) // weight
             numbers = self._backlog.take(key, min(refills.wanted_count(key), left_count, fitting_count))
             left_count -= max(1, len(numbers))
             # Another of its destinations may have loaded a message.
@@ -201,9 +201,9 @@ class Paging:
                 refills.request(key)
         return ByNumber(asked) if asked else None
 
-    def _room(self, flow: Flow) -> int:
-        """Return the weight that `flow` may load without an eviction."""
-        return max(self._loaded_max - self._memory.loaded, self._memory.shares.room(flow))
+    def _room(self, sender_route: SenderRoute) -> int:
+        """Return the weight that `sender_route` may load without an eviction."""
+        return max(self._loaded_max - self._memory.loaded, self._memory.threshold.room(sender_route))
 
     def _weight_in(self, key: BacklogKey) -> int:
         """Return the room that a refill needs for one message of a backlog. Loading a heavier one evicts more."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from smtpraft.delivery.fairness import Turns
+from smtpraft.delivery.fairness import FairQueue
 from smtpraft.delivery.schedule.backlog import Backlog, BacklogKey
 from smtpraft.delivery.schedule.destination import DestinationQueue
 
@@ -22,7 +22,7 @@ class RefillRequests:
     def __init__(self, backlog: Backlog, loaded_max: int) -> None:
         self._backlog = backlog
         self._loaded_max = loaded_max
-        self.waiting: Turns[BacklogKey] = Turns()
+        self.waiting: FairQueue[BacklogKey] = FairQueue()
         self.deferring: set[DestinationQueue] = set()
         """The destinations that are down, and whose jobs are being deferred. They take jobs without a session."""
 

@@ -122,7 +122,7 @@ class Schedule:
     @property
     def loaded(self) -> int:
         """The number of recipients in memory. Finished ones count less: see `weight_of`."""
-        return self._memory.shares.used
+        return self._memory.threshold.used
 
     # --- Changes of the replicated queue
 
@@ -199,7 +199,7 @@ class Schedule:
             return
         item = self._items[info.id] = Item(info, self._memory.routing, word=stream[1])
         queue = self._memory.queue_of(info, recipients[0])
-        item.flow = (stream[0], queue.route)
+        item.sender_route = (stream[0], queue.route)
         self._memory.weigh(item, weight)
         if len(recipients) > 1:
             self._arrange(item, now_ms)
@@ -274,7 +274,7 @@ class Schedule:
             if len(addresses) > FAST_RECIPIENTS or message in self._items or message in self._fast:
                 self.load_committed((origin.info(),), now_ms)
                 continue
-            if (self._memory.shares.used + len(addresses)) * 2 > self._memory.loaded_max:
+            if (self._memory.threshold.used + len(addresses)) * 2 > self._memory.loaded_max:
                 return count
             if goes_by_sender:
                 by_domain.clear()

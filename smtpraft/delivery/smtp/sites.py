@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from smtpraft.delivery.attempt import DestinationFailed, RecipientResult
-from smtpraft.delivery.fairness import Turns
+from smtpraft.delivery.fairness import FairQueue
 from smtpraft.delivery.streams import NO_WORD, Stream
 from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.cache import put_bounded
@@ -74,7 +74,7 @@ class Site:
         self._limit = float(first)
         self._most = most
         self._waiting: dict[Hashable, Callable[[], bool]] = {}
-        self._turns: Turns[Hashable] = Turns()
+        self._fair_queue: FairQueue[Hashable] = FairQueue()
         self._turn_ends_at = 0.0
         self._last_stream = _NO_STREAM
         self._reserved: dict[Hashable, float] = {}
@@ -127,7 +127,7 @@ class Site:
         """True if a busy connection should close for a stream that waits, and that it does not serve."""
         if not self._waiting or asyncio.get_running_loop().time() < self._turn_ends_at:
             return False
-        return not all(is_served(sender, word) for sender, word in self._turns.streams() if sender)
+        return not all(is_served(sender, word) for sender, word in self._fair_queue.streams() if sender)
 
     def wait(self, who: Hashable, call: Callable[[], bool], streams: Sequence[Stream] = ()) -> None:
         """Call `call` when a slot is free for `who`, which has mail of `streams`. It returns True to take the slot.
@@ -139,7 +139,7 @@ class Site:
             self._turn_ends_at = asyncio.get_running_loop().time() + TURN_S
             asyncio.get_running_loop().call_later(TURN_S, self._wake_idle)
         for sender, word in streams or (_NO_STREAM,):
-            self._turns.add((sender,), who, word, first=who in self._late)
+            self._fair_queue.add((sender,), who, word, first=who in self._late)
         self._waiting.setdefault(who, call)
         self._reserve_slots()
 
@@ -157,7 +157,7 @@ class Site:
     def fail_waiting(self, answer: RecipientResult) -> None:
         """Call back all that wait, and give them `answer` in the place of a slot."""
         waiting, self._waiting = self._waiting, {}
-        self._turns.clear()
+        self._fair_queue.clear()
         if waiting:
             self._silence = asyncio.get_running_loop().time() + RESERVED_S, answer
         for call in waiting.values():
@@ -168,7 +168,7 @@ class Site:
         if not self.is_doubtful:
             self.is_doubtful = True
             waiting, self._waiting = self._waiting, {}
-            self._turns.clear()
+            self._fair_queue.clear()
             for call in waiting.values():
                 call()
 
@@ -196,9 +196,9 @@ class Site:
             self._limit = max(1.0, self._limit / 2)
 
     def _reserve_slots(self) -> None:
-        while self.connections + len(self._reserved) < self.limit and (turn := self._turns.pop()) is not None:
-            (sender,), who = turn
-            stream = (sender, self._turns.last_word)
+        while self.connections + len(self._reserved) < self.limit and (turn := self._fair_queue.pop()) is not None:
+            (sender,), word, who = turn
+            stream = (sender, word)
             call = self._waiting.pop(who)
             loop = asyncio.get_running_loop()
             self._reserved[who] = until = loop.time() + RESERVED_S
@@ -212,7 +212,7 @@ class Site:
 
     def _expire_if_wanted(self, who: Hashable, until: float, stream: Stream) -> None:
         """End a reservation early for another stream. Its own may have no courier left."""
-        if any(other != stream and other[0] for other in self._turns.streams()):
+        if any(other != stream and other[0] for other in self._fair_queue.streams()):
             self._expire(who, until)
         elif self._reserved.get(who) == until:
             asyncio.get_running_loop().call_later(TURN_S, self._expire_if_wanted, who, until, stream)

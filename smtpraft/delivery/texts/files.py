@@ -24,7 +24,7 @@ from typing import IO, Final, NamedTuple
 
 from smtpraft.delivery.attempt import TextUnavailable, deferred
 from smtpraft.delivery.content.text import PIECE_BYTES, ReadPiece
-from smtpraft.delivery.fairness import Flow, Shares
+from smtpraft.delivery.fairness import DynamicThreshold, SenderRoute
 
 log = logging.getLogger(__name__)
 
@@ -50,8 +50,8 @@ class TextFiles:
         """No file leaves less than `free_bytes_min` on the disk, so that files never make the node refuse mail."""
         self._directory = directory
         self._free_bytes_min = free_bytes_min
-        self._on_disk = Shares(FILES_BYTES_MAX)
-        self._in_memory = Shares(IN_MEMORY_BYTES_MAX)
+        self._on_disk = DynamicThreshold(FILES_BYTES_MAX)
+        self._in_memory = DynamicThreshold(IN_MEMORY_BYTES_MAX)
         # A single thread, so that a file is closed only after the reads that have begun.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="texts")
         self._is_closed = False
@@ -61,36 +61,36 @@ class TextFiles:
         """The size of the texts that found no room on the disk."""
         return self._in_memory.used
 
-    async def keep(self, blocks: Sequence[bytes], flow: Flow) -> KeptText:
-        """Keep a text, in the share of `flow`. Raises TextUnavailable if there is no room."""
-        kept = await self._keep_on_disk(blocks, flow) if self._on_disk.room(flow) else None
+    async def keep(self, blocks: Sequence[bytes], sender_route: SenderRoute) -> KeptText:
+        """Keep a text, in the share of `sender_route`. Raises TextUnavailable if there is no room."""
+        kept = await self._keep_on_disk(blocks, sender_route) if self._on_disk.room(sender_route) else None
         if kept is not None:
             return kept
-        if not self._in_memory.room(flow):
+        if not self._in_memory.room(sender_route):
             raise TextUnavailable(NO_ROOM)
         pieces = list(_pieces(blocks))
         size_bytes = sum(map(len, pieces))
-        self._in_memory.add(flow, size_bytes)
-        return KeptText(partial(_read_from_memory, pieces), partial(self._in_memory.add, flow, -size_bytes))
+        self._in_memory.add(sender_route, size_bytes)
+        return KeptText(partial(_read_from_memory, pieces), partial(self._in_memory.add, sender_route, -size_bytes))
 
     def close(self) -> None:
         """End the thread, once it has closed the files."""
         self._is_closed = True
         self._thread.shutdown(wait=False)
 
-    async def _keep_on_disk(self, blocks: Sequence[bytes], flow: Flow) -> KeptText | None:
+    async def _keep_on_disk(self, blocks: Sequence[bytes], sender_route: SenderRoute) -> KeptText | None:
         counted_bytes = max(sum(map(len, blocks)), FILES_BYTES_MAX // FILES_MAX)
         file = _File()
         loop = asyncio.get_running_loop()
 
         def close() -> None:
-            self._on_disk.add(flow, -counted_bytes)
+            self._on_disk.add(sender_route, -counted_bytes)
             if self._is_closed:
                 file.close()
             else:
                 loop.run_in_executor(self._thread, file.close)  # freeing its blocks may wait for the disk
 
-        self._on_disk.add(flow, counted_bytes)
+        self._on_disk.add(sender_route, counted_bytes)
         is_written = False
         try:
             is_written = await loop.run_in_executor(self._thread, self._write, file, blocks)

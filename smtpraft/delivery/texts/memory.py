@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Final
 
-from smtpraft.delivery.fairness import Flow, Shares, Turns
+from smtpraft.delivery.fairness import DynamicThreshold, FairQueue, SenderRoute
 
 WHOLE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit for whole texts in conversions, trial runs and `send_as`: once for large texts, and once for the others.
@@ -25,25 +25,25 @@ class MemoryLimit:
     """Admits work by the bytes that it needs. Where work waits, the senders take turns."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._shares = Shares(bytes_max)
-        self._waiting: Turns[_Request] = Turns()
+        self._threshold = DynamicThreshold(bytes_max)
+        self._waiting: FairQueue[_Request] = FairQueue()
 
     @property
     def used_bytes(self) -> int:
         """The room that is held now."""
-        return self._shares.used
+        return self._threshold.used
 
     @contextlib.asynccontextmanager
-    async def room(self, flow: Flow, size_bytes: int, *, line: str = "") -> AsyncIterator[None]:
+    async def room(self, sender_route: SenderRoute, size_bytes: int, *, line: str = "") -> AsyncIterator[None]:
         """Wait for room, and hold it during the block. Never ask the same limit for more meanwhile: that deadlocks.
 
-        Requests of one `flow` keep their order within each `line`, and its lines take turns.
+        Requests of one `sender_route` keep their order within each `line`, and its lines take turns.
         """
         if size_bytes <= UNCOUNTED_BYTES_MAX:
             yield
             return
-        request = _Request(flow, size_bytes)
-        self._waiting.add((*flow, line), request)
+        request = _Request(sender_route, size_bytes)
+        self._waiting.add((*sender_route, line), request)
         try:
             self._admit()
             await request.is_admitted.wait()
@@ -51,18 +51,18 @@ class MemoryLimit:
         finally:
             self._waiting.discard(request)
             if request.is_admitted.is_set():
-                self._shares.add(flow, -size_bytes)
+                self._threshold.add(sender_route, -size_bytes)
                 self._admit()
 
     def _admit(self) -> None:
-        while (turn := self._waiting.pop(lambda _, request: self._shares.room(request.flow))) is not None:
-            _, request = turn
-            self._shares.add(request.flow, request.size_bytes)
+        while (turn := self._waiting.pop(lambda _, request: self._threshold.room(request.sender_route))) is not None:
+            _, _, request = turn
+            self._threshold.add(request.sender_route, request.size_bytes)
             request.is_admitted.set()
 
 
 class _Request:
-    def __init__(self, flow: Flow, size_bytes: int) -> None:
-        self.flow = flow
+    def __init__(self, sender_route: SenderRoute, size_bytes: int) -> None:
+        self.sender_route = sender_route
         self.size_bytes = size_bytes
         self.is_admitted = asyncio.Event()

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from smtpraft.delivery.attempt import TextUnavailable, deferred
-from smtpraft.delivery.fairness import Flow
+from smtpraft.delivery.fairness import SenderRoute
 from smtpraft.delivery.pieces import WRONG_SIZE
 from smtpraft.delivery.texts.memory import MemoryLimit
 from smtpraft.errors import SmtpRaftError
@@ -46,7 +46,7 @@ class PartCache:
         self._reading = MemoryLimit(READING_BYTES_MAX)
         self.used_bytes = 0
 
-    async def get(self, message: MessageId, part: BodyPart, flow: Flow, *, is_new_text: bool) -> bytes:
+    async def get(self, message: MessageId, part: BodyPart, sender_route: SenderRoute, *, is_new_text: bool) -> bytes:
         """Return a part. The reads for a new text take turns with the repeated reads for slow servers.
 
         Raises:
@@ -58,7 +58,7 @@ class PartCache:
             try:
                 async with (
                     asyncio.timeout(self._timeout_s()),
-                    self._reading.room(flow, part.length, line="new" if is_new_text else "repeated"),
+                    self._reading.room(sender_route, part.length, line="new" if is_new_text else "repeated"),
                 ):
                     if part.number not in self._parts:
                         self._add(part, await self._read(message, part))

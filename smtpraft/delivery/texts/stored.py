@@ -19,7 +19,7 @@ from typing import Final
 
 from smtpraft.delivery.content.lines import PiecewiseSurvey
 from smtpraft.delivery.content.text import PIECE_BYTES, Form, LongText, MailText
-from smtpraft.delivery.fairness import Flow, sender_of
+from smtpraft.delivery.fairness import SenderRoute, sender_of
 from smtpraft.delivery.pieces import pieces_of
 from smtpraft.delivery.schedule.destination import Job
 from smtpraft.delivery.schedule.large_mail import LARGE_BYTES
@@ -69,19 +69,19 @@ class StoredTexts:
             del self._open[text.info.id]
             text.close()
 
-    def room(self, flow: Flow, size_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
+    def room(self, sender_route: SenderRoute, size_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
         """Hold room for a whole text. Ask for no more meanwhile, and wait for no other server."""
         limit = self._for_large if size_bytes > LARGE_BYTES else self._for_small
-        return limit.room(flow, size_bytes)
+        return limit.room(sender_route, size_bytes)
 
     def room_for_trial(self, job: Job) -> contextlib.AbstractAsyncContextManager[None]:
         """Like `room`, for the text of `job`."""
-        return self.room(_flow_of(job), job.item.info.size_bytes)
+        return self.room(_sender_route_of(job), job.item.info.size_bytes)
 
     def room_for_maildir(self, jobs: Sequence[Job]) -> contextlib.AbstractAsyncContextManager[None]:
         """Hold room for the whole texts of a batch. Taking it text by text would deadlock."""
         largest = max(jobs, key=lambda job: job.item.info.size_bytes)
-        return self._for_maildirs.room(_flow_of(largest), sum(job.item.info.size_bytes for job in jobs))
+        return self._for_maildirs.room(_sender_route_of(largest), sum(job.item.info.size_bytes for job in jobs))
 
 
 class StoredText:
@@ -93,7 +93,7 @@ class StoredText:
     def __init__(self, job: Job, texts: StoredTexts) -> None:
         self.info = info = job.item.info
         self.users = 0
-        self._flow = _flow_of(job)
+        self._sender_route = _sender_route_of(job)
         self._texts = texts
         self._starts = list(itertools.accumulate((part.length for part in info.parts), initial=0))
         """The offset of each part in the text."""
@@ -187,12 +187,12 @@ class StoredText:
 
     async def _keep(self, form: Form) -> Form:
         """Return `form` with its blocks in a file."""
-        kept = await self._texts.files.keep(form.blocks, self._flow)
+        kept = await self._texts.files.keep(form.blocks, self._sender_route)
         self._kept.append(kept)
         return form._replace(blocks=(), rest=kept.read)
 
     def _room(self) -> contextlib.AbstractAsyncContextManager[None]:
-        return self._texts.room(self._flow, self.info.size_bytes)
+        return self._texts.room(self._sender_route, self.info.size_bytes)
 
     async def _read_range(self, start: int, end: int, take: Callable[[bytes], None]) -> None:
         """Pass the text from `start` to `end` to `take`, a part at a time."""
@@ -207,10 +207,12 @@ class StoredText:
     async def _read(self, offset: int, bytes_max: int, *, is_new_text: bool) -> bytes:
         """Return up to `bytes_max` at `offset`, as far as its part goes."""
         place = bisect.bisect_right(self._starts, offset) - 1
-        part = await self._texts.parts.get(self.info.id, self.info.parts[place], self._flow, is_new_text=is_new_text)
+        part = await self._texts.parts.get(
+            self.info.id, self.info.parts[place], self._sender_route, is_new_text=is_new_text
+        )
         start = offset - self._starts[place]
         return part[start : start + bytes_max]
 
 
-def _flow_of(job: Job) -> Flow:
+def _sender_route_of(job: Job) -> SenderRoute:
     return sender_of(job.item.info), job.queue.route
