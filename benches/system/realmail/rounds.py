@@ -257,6 +257,9 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
             systems: list[MailSystem] = [*clusters, *peers]
             for system in systems:
                 system.begin()
+            if is_as_init:
+                for cluster in clusters:
+                    cluster.adopt_settings()
             rounds.prepare(systems)
             for row in chosen:
                 rounds.measure(row, systems)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -267,6 +268,14 @@ class Nodes(Build):
             )
         if self.name == WITH_RULES:
             self._load_rules(endpoint)
+
+    def adopt_settings(self) -> None:
+        """Move the running nodes' settings and keys into the cluster's document, as `smtpraft init` does."""
+        settings = [f"{name}={value}" for name, value in self.environ.items() if name.startswith("SMTPRAFT_")]
+        file = self.nodes[0].directory / "smtpraft.toml"
+        network.call("env", *settings, self._program, "config", "adopt", "--config", file)
+        for node in self.nodes:
+            asyncio.run(self.wait_ready(node))
 
     def grant(self, user: str, address: str) -> None:
         """Let a login send as a further address. Postfix has no such restriction here."""

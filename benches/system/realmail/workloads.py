@@ -71,7 +71,7 @@ class Workload:
     """The mean pause after each message."""
     filters: Filters = Filters.NONE
     as_init: bool = False
-    """True if the nodes also have the other mail settings that `smtpraft init --domain` writes."""
+    """True if the nodes also have the other mail settings of `smtpraft init --domain`, in the cluster's document."""
     keyed: bool = False
     """True if each message has an `Idempotency-Key` field."""
     has_authors: bool = False
