@@ -22,7 +22,7 @@ class ByteCache(Generic[Key, Value]):
 
     def __init__(self, size_bytes_max: int) -> None:
         self._size_bytes_max = size_bytes_max
-        self._size_bytes = 0
+        self.size_bytes = 0
         self._entries: OrderedDict[Key, tuple[Value, int]] = OrderedDict()
 
     def get(self, key: Key) -> Value | None:
@@ -37,11 +37,11 @@ class ByteCache(Generic[Key, Value]):
         """Store `value`, which takes `size_bytes` of memory with its key; return the keys that were evicted."""
         self.remove(key)
         self._entries[key] = (value, size_bytes)
-        self._size_bytes += size_bytes
+        self.size_bytes += size_bytes
         evicted = []
-        while self._size_bytes > self._size_bytes_max:
+        while self.size_bytes > self._size_bytes_max:
             oldest, (_, freed_bytes) = self._entries.popitem(last=False)
-            self._size_bytes -= freed_bytes
+            self.size_bytes -= freed_bytes
             evicted.append(oldest)
         return evicted
 
@@ -49,4 +49,4 @@ class ByteCache(Generic[Key, Value]):
         """Remove `key` if it is there."""
         entry = self._entries.pop(key, None)
         if entry is not None:
-            self._size_bytes -= entry[1]
+            self.size_bytes -= entry[1]

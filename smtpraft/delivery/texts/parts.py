@@ -7,7 +7,6 @@ for any number of connections. If many slow servers get different texts, parts a
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -16,6 +15,7 @@ from smtpraft.delivery.fairness import SenderRoute
 from smtpraft.delivery.pieces import WRONG_SIZE
 from smtpraft.delivery.texts.memory import MemoryLimit
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.cache import ByteCache
 from smtpraft.spool.types import BodyPart, MessageId, MessageInfo, MessageNotFound
 
 CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -41,10 +41,14 @@ class PartCache:
         """`timeout_s` returns how long a read may take. It can wait while a snapshot replaces the database."""
         self._read_part = read_part
         self._timeout_s = timeout_s
-        self._parts: OrderedDict[int, bytes] = OrderedDict()
-        """By number. The one that was used last is at the end."""
+        self._parts: ByteCache[int, bytes] = ByteCache(CACHE_BYTES_MAX)
+        """By number."""
         self._reading = MemoryLimit(READING_BYTES_MAX)
-        self.used_bytes = 0
+
+    @property
+    def used_bytes(self) -> int:
+        """The total size of the cached parts."""
+        return self._parts.size_bytes
 
     async def get(self, message: MessageId, part: BodyPart, sender_route: SenderRoute, *, is_new_text: bool) -> bytes:
         """Return a part. The reads for a new text take turns with the repeated reads for slow servers.
@@ -54,23 +58,25 @@ class PartCache:
             TextUnavailable: the read has timed out, or the part has the wrong size.
             QueueUnreadable: any other error.
         """
-        if part.number not in self._parts:
+        data = self._parts.get(part.number)
+        if data is None:
             try:
                 async with (
                     asyncio.timeout(self._timeout_s()),
                     self._reading.room(sender_route, part.length, line="new" if is_new_text else "repeated"),
                 ):
-                    if part.number not in self._parts:
-                        self._add(part, await self._read(message, part))
+                    data = self._parts.get(part.number)  # another reader may have been quicker
+                    if data is None:
+                        data = await self._read(message, part)
+                        self._parts.put(part.number, data, len(data))
             except TimeoutError:
                 raise TextUnavailable(READ_TIMED_OUT) from None
-        self._parts.move_to_end(part.number)
-        return self._parts[part.number]
+        return data
 
     def forget(self, info: MessageInfo) -> None:
         """Drop the parts of a message."""
         for part in info.parts:
-            self.used_bytes -= len(self._parts.pop(part.number, b""))
+            self._parts.remove(part.number)
 
     async def _read(self, message: MessageId, part: BodyPart) -> bytes:
         try:
@@ -82,11 +88,3 @@ class PartCache:
         if len(data) != part.length:
             raise TextUnavailable(WRONG_SIZE)
         return data
-
-    def _add(self, part: BodyPart, data: bytes) -> None:
-        self.used_bytes -= len(self._parts.pop(part.number, b""))  # another reader may have been quicker
-        while self._parts and self.used_bytes + len(data) > CACHE_BYTES_MAX:
-            _, oldest = self._parts.popitem(last=False)
-            self.used_bytes -= len(oldest)
-        self._parts[part.number] = data
-        self.used_bytes += len(data)
