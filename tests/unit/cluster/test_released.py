@@ -10,6 +10,8 @@ from tests.rig.cluster.previous import RELEASES
 from tests.unit.cluster.released import outline
 
 LIBRARY = Path(__file__).parents[2] / "data" / "library.txt"
+ADDED_TO_NODE: set[str] = set()
+"""The public names that `Node` has gained on purpose since the last release, such as "Node.name"."""
 
 
 def accepts(now: list[str], then: list[str]) -> bool:
@@ -50,3 +52,9 @@ def test_released_names_and_parameters_remain(release: str) -> None:
 )
 def test_only_optional_parameters_may_be_added(now: str, is_accepted: bool) -> None:
     assert accepts(now.split(), ["async", "a", "b=", ":key="]) is is_accepted
+
+
+def test_node_gains_no_public_name_by_accident() -> None:
+    """A release freezes each public name of `Node`. A hook for the mail service belongs on `ServiceHooks`."""
+    released = {line.split()[0] for line in LIBRARY.read_text().splitlines() if line.startswith("Node.")}
+    assert {name for name in outline() if name.startswith("Node.")} == released | ADDED_TO_NODE
