@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
 from typing import Final
@@ -55,6 +56,20 @@ _built_into_queues: Final = attrgetter(
 """The settings that a queue or its open connections keep. If one changes, all mail moves to new queues."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DestinationServices:
+    """What `DestinationQueues` needs from the node."""
+
+    cluster_id: bytes
+    nodes: Callable[[], int]
+    """Returns the cluster's current size."""
+    is_us: Callable[[str], bool]
+    """Recognises the cluster's own names and addresses."""
+    records: RecordStore | None
+    tokens: AccessTokens | None
+    """Routes with XOAUTH2 need them."""
+
+
 class DestinationQueues:
     """Configures a node's destination queues. `Schedule` holds them."""
 
@@ -62,34 +77,31 @@ class DestinationQueues:
         self,
         settings: DeliverySettings,
         routes: Routes,
+        services: DestinationServices,
         *,
+        network: Network | None,
         rng: random.Random,
         now_ms: Callable[[], int],
-        is_us: Callable[[str], bool],
-        nodes: Callable[[], int],
-        records: RecordStore | None,
         down_count: Callable[[], int],
-        network: Network | None = None,
-        tokens: AccessTokens | None = None,
-        cluster_id: bytes = b"",
     ) -> None:
-        """`down_count` returns how many destinations wait for a probe. See `Delivery` for the other arguments."""
+        """`down_count` returns how many destinations wait for a probe."""
+        nodes, records = services.nodes, services.records
         self.routes = routes
         self.records = records
         self._couriers = DynamicThreshold(COURIERS_MAX)
         self._settings = settings
         self._rng = rng
-        self._cluster_id = cluster_id
+        self._cluster_id = services.cluster_id
         self._down_count = down_count
         self._open_session: OpenSession = SmtpConnection.open if network is None else network.open_session
-        if tokens is not None:
-            self._open_session = tokens.around(self._open_session)
+        if services.tokens is not None:
+            self._open_session = services.tokens.around(self._open_session)
         self._nodes = nodes
         self._limits = Limits(settings.limits, nodes)
         self._relay_paces: dict[str, Pace] = {}
         self._domains: Domains | None = None
         self._make_domains = partial(
-            Domains, is_us=is_us, rng=rng, now_ms=now_ms, nodes=nodes, records=records, network=network
+            Domains, is_us=services.is_us, rng=rng, now_ms=now_ms, nodes=nodes, records=records, network=network
         )
         self.prepare(routes)
         self.replaced: list[DestinationQueue] = []

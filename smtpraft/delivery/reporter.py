@@ -17,6 +17,7 @@ import asyncio
 import logging
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -36,7 +37,7 @@ from smtpraft.delivery.outcomes import (
     fast_delivery,
     notification,
 )
-from smtpraft.delivery.routes import RouteKind
+from smtpraft.delivery.routes import RouteKind, Routes
 from smtpraft.delivery.schedule.destination import Job
 from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.delivery.texts.parts import QueueUnreadable
@@ -67,6 +68,18 @@ SLOW_WEIGHT_MAX: Final = UNREPORTED_MAX // 4
 """Notifications of about this total weight may wait for slow lookups. Others are postponed, so that mail moves on."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AddressServices:
+    """What `Reporter` asks and tells the node's address book and rules."""
+
+    find_recipients: FindRecipients | None
+    """Without it, a notification goes to the sender's address as it is."""
+    discarding_rule: Callable[[str], str]
+    """Names the rule that discards the notifications for an address, if there is one."""
+    on_store_refusal: Callable[[str], None]
+    """Gets each address that a route's server fails."""
+
+
 class Reporter:
     """Takes the results of a node's attempts, and passes them to `outbox`."""
 
@@ -76,16 +89,16 @@ class Reporter:
         client: MailQueue,
         schedule: Schedule,
         outcome_builder: OutcomeBuilder,
+        addresses: AddressServices,
         *,
+        signer: QueueSigner | None,
         lease_s: float,
+        level: Callable[[], int],
+        routes: Callable[[], Routes],
         start_task: Callable[[Coroutine[None, None, None], str], asyncio.Task[None]],
         reread: Callable[[MessageId], None],
         on_room: Callable[[], None],
-        on_store_refusal: Callable[[str], None],
         on_no_way_out: Callable[[Job, Recipient], bool],
-        bounce_recipients: BounceRecipients,
-        find_recipients: FindRecipients | None = None,
-        signer: QueueSigner | None = None,
     ) -> None:
         """`reread` is called for a message whose result did not count, `on_room` when more attempts may begin.
 
@@ -99,10 +112,10 @@ class Reporter:
         self._start_task = start_task
         self._reread = reread
         self._on_room = on_room
-        self._on_store_refusal = on_store_refusal
+        self._on_store_refusal = addresses.on_store_refusal
         self._on_no_way_out = on_no_way_out
-        self._find_recipients = find_recipients
-        self._bounce_recipients = bounce_recipients
+        self._find_recipients = addresses.find_recipients
+        self._bounce_recipients = BounceRecipients(routes, level, addresses.discarding_rule)
         self._signer = signer
         self._records = source.route_records
         self._copies = source.copies

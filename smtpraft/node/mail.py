@@ -31,8 +31,11 @@ from smtpraft.control.vault import Vault
 from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.delivery import LOADED_MAX, Delivery
 from smtpraft.delivery.interfaces import QueueSigner
-from smtpraft.delivery.routes import MemberRoutes
+from smtpraft.delivery.queues import DestinationServices
+from smtpraft.delivery.reporter import AddressServices
+from smtpraft.delivery.routes import MemberRoutes, routes_of
 from smtpraft.delivery.services import DeliveryServices
+from smtpraft.delivery.texts.files import TextFiles
 from smtpraft.node.accounts import Accounts
 from smtpraft.node.cluster_view import ClusterView
 from smtpraft.node.corrections import Corrections
@@ -204,36 +207,12 @@ class MailService(Generic[_Server_co]):
             lambda: self.smtp.settings.record_subjects,
         )
         client.use_corrector(self._corrections)
-        services = DeliveryServices(
-            client=client,
-            node=self._lease,
-            hostname=config.smtp.hostname,
-            data_dir=str(around.data_dir),
-            free_bytes_min=Watermarks(config.cluster.disk_reserve_bytes, config.cluster.segment_bytes).ample_bytes,
-            rng=around.random,
-            local_domains=[*config.smtp.local_domains, config.smtp.hostname],
-            records=self.records,
-            nodes=lambda: view.nodes_up,
-            level=view.level,
-            sandbox=around.sandbox,
+        addresses = AddressServices(
             find_recipients=NoticeRecipients(recipients, self.accounts.book, level=view.level).find,
             discarding_rule=self._rules.discarding_rule,
             on_store_refusal=self.accounts.book.recheck,
-            network=around.network,
-            copies=around.copies,
-            flush=client.flush,
-            tokens=self.accounts.tokens,
-            delimiters=config.smtp.recipient_delimiter,
-            lease_s=node.options.lease_ms / 1000,
-            peers=node,
-            cluster_id=node.options.cluster_id,
-            is_us=around.is_us,
-            signer=around.signer,
-            grace_left_s=self._grace.left_s,
-            loaded_max=LOADED_MAX,
-            on_failure=None,
         )
-        self.delivery: Delivery = around.delivery(config.delivery, services)
+        self.delivery: Delivery = around.delivery(config.delivery, self._delivery_services(addresses))
         self.delivery.origins.use(config.smtp.relay_networks)
         self.accounts.mailboxes.on_deferred = self.delivery.route_records.lookup_deferred
         self.own_routes = self.delivery.routes
@@ -258,6 +237,41 @@ class MailService(Generic[_Server_co]):
             resolver=around.resolver,
         )
         self._build_document(Revisions(node, machine.reader, self.records))
+
+    def _delivery_services(self, addresses: AddressServices) -> DeliveryServices:
+        """Raises ConfigError if a route is invalid."""
+        config, node, around = self._config, self._node, self._around
+        data_dir = str(around.data_dir)
+        local_domains = [*config.smtp.local_domains, config.smtp.hostname]
+        watermarks = Watermarks(config.cluster.disk_reserve_bytes, config.cluster.segment_bytes)
+        destinations = DestinationServices(
+            cluster_id=node.options.cluster_id,
+            nodes=lambda: self.view.nodes_up,
+            is_us=around.is_us,
+            records=self.records,
+            tokens=self.accounts.tokens,
+        )
+        return DeliveryServices(
+            client=self._client,
+            node=self._lease,
+            lease_s=node.options.lease_ms / 1000,
+            level=self.view.level,
+            peers=node,
+            flush=self._client.flush,
+            grace_left_s=self._grace.left_s,
+            hostname=config.smtp.hostname,
+            routes=routes_of(config.delivery, data_dir, local_domains, delimiters=config.smtp.recipient_delimiter),
+            destinations=destinations,
+            addresses=addresses,
+            signer=around.signer,
+            copies=around.copies,
+            text_files=TextFiles(data_dir, watermarks.ample_bytes),
+            rng=around.random,
+            sandbox=around.sandbox,
+            network=around.network,
+            loaded_max=LOADED_MAX,
+            on_failure=None,
+        )
 
     def _build_document(self, revisions: Revisions) -> None:
         node, around = self._node, self._around

@@ -8,7 +8,7 @@ import os
 import random
 import socket
 import traceback
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from email.message import Message
 from functools import partial
@@ -22,10 +22,13 @@ from smtpraft.delivery import Delivery, DeliveryServices
 from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.delivery import LOADED_MAX
 from smtpraft.delivery.interfaces import FindRecipients, Peers, QueueSigner
+from smtpraft.delivery.queues import DestinationServices
+from smtpraft.delivery.reporter import AddressServices
+from smtpraft.delivery.routes import routes_of
+from smtpraft.delivery.texts.files import TextFiles
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.outgoing.permits import PermitReader, Permits
 from smtpraft.node.workers.outgoing.service import OutgoingService
-from smtpraft.protocols.mail.mailbox import TAG_DELIMITER
 from smtpraft.runtime.sandbox import InProcess, Sandbox
 from smtpraft.spool.types import MessageInfo, Recipient
 from tests.rig.parts.fake_queue import FakeNode, FakeQueue
@@ -35,24 +38,32 @@ LEASE_S = 1e9
 DEFAULT_LEASE_S = ClusterSettings().lease_ms / 1000
 
 
-def new_delivery(settings: DeliverySettings, **services: Any) -> Delivery:
+def new_delivery(
+    settings: DeliverySettings,
+    *,
+    data_dir: str,
+    local_domains: Sequence[str] = (),
+    find_recipients: FindRecipients | None = None,
+    discarding_rule: Callable[[str], str] = lambda address: "",
+    on_store_refusal: Callable[[str], None] = lambda address: None,
+    **services: Any,
+) -> Delivery:
     """Return a delivery with these fields of `DeliveryServices`. The others are those of a node without a cluster."""
     defaults = {
-        **dict.fromkeys(("records", "peers", "flush", "find_recipients", "signer", "tokens", "network", "on_failure")),
-        "copies": None,
+        **dict.fromkeys(("peers", "flush", "signer", "copies", "network", "on_failure")),
         "lease_s": DEFAULT_LEASE_S,
-        "cluster_id": b"",
-        "nodes": lambda: 1,
         "level": lambda: 1,
-        "local_domains": (),
-        "delimiters": TAG_DELIMITER,
-        "is_us": lambda host: False,
-        "discarding_rule": lambda address: "",
-        "on_store_refusal": lambda address: None,
-        "sandbox": InProcess(),
         "grace_left_s": lambda lifetime_s: 0.0,
+        "routes": routes_of(settings, data_dir, local_domains),
+        "destinations": DestinationServices(
+            cluster_id=b"", nodes=lambda: 1, is_us=lambda host: False, records=None, tokens=None
+        ),
+        "addresses": AddressServices(
+            find_recipients=find_recipients, discarding_rule=discarding_rule, on_store_refusal=on_store_refusal
+        ),
+        "text_files": TextFiles(data_dir, free_bytes_min=0),
+        "sandbox": InProcess(),
         "loaded_max": LOADED_MAX,
-        "free_bytes_min": 0,
     }
     return Delivery(settings, DeliveryServices(**defaults | services))
 

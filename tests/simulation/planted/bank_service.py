@@ -200,7 +200,7 @@ SERVICE: Final = (
     Bug(
         "the tickets of a message that has moved are not revoked",
         "delivery/delivery.py",
-        "revoke=revoke,",
+        "revoke=self._revoke,",
         "revoke=lambda message: None,",
         needs="workers",
     ),
