@@ -55,7 +55,7 @@ class DeliveryStatus(enum.Enum):
     DEFERRED = "deferred"
     FAILED = "failed"
     NOT_NOW = "not now"
-    """Too many recipients (RFC 5321 §4.5.3.1.10): send to this one in another transaction, right away."""
+    """Too many recipients (RFC 5321 §4.5.3.1.10): send to this recipient in another transaction, right away."""
 
 
 class FailureScope(enum.Enum):
@@ -64,11 +64,11 @@ class FailureScope(enum.Enum):
     SESSION = "session"
     """Only this connection failed. A new one, to any server, may take the message at once."""
     SERVER = "server"
-    """This server has a problem, whatever the message."""
+    """This server has a problem that affects every message."""
     SITE = "site"
     """All servers of the destination have the problem, so the destination is down."""
     ACCOUNT = "account"
-    """The relay takes no mail from our account now, or from this sender's."""
+    """The relay now refuses all mail from our account, or from this sender's account."""
     SENDER = "sender"
     MESSAGE = "message"
     RECIPIENT = "recipient"
@@ -117,8 +117,7 @@ class OutgoingMail:
     may_send: Callable[[], bool]
     """True if this node may still deliver the message. Called after every wait, and right before the last step."""
     in_contact: Callable[[], bool]
-    """True if a result could be recorded now. If not, the last step waits, as another node may take the message over.
-    """
+    """True if a result could be recorded now. If not, the last step waits: another node may take the message over."""
     dsn: DsnRequest | None = None
     """The DSN parameters of `recipients`, in the same order."""
 

@@ -8,9 +8,10 @@
 A notification is 7-bit, including the returned message (RFC 6522 §3), so that every server accepts it. It uses UTF-8
 only if the sender's address has no ASCII form.
 
-Its envelope sender is <>, and a message from <> never gets one (RFC 5321 §6.1). A notification that fails can only be
-reported to the postmaster, in the same form: that report is a double bounce. Either is built before the failure is
-proposed to the cluster and travels in the same command, so there is exactly one.
+A notification's envelope sender is <>, and a message from <> never gets a notification (RFC 5321 §6.1). So a
+notification that fails can only be reported to the postmaster, in the same form: that report is a double bounce. Both
+kinds are built before the failure is proposed to the cluster, and travel in the same command. So each failure has
+exactly one notification.
 
 A double bounce is signed like a notification. To prevent loops, none is sent about another double bounce, or about mail
 that the cluster received with the sender <>.
@@ -117,9 +118,9 @@ class OriginalMessage:
     expires_ms: int = 0
     """When the message expires; 0 omits that from the notification."""
     is_notification: bool = False
-    """True if the message is one of our notifications. The postmaster is notified, as it has no sender."""
+    """True if the message is one of our notifications. Such a message has no sender, so the postmaster is notified."""
     mailbox: str = ""
-    """If set, the notification is not for the sender, but for this `send_as` address. It has only the header."""
+    """If set, the notification goes to this `send_as` address instead of the sender, and returns only the header."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,13 +1,14 @@
-"""Decides who gets the notification that an attempt has made due. No I/O.
+"""Decides who gets the notification about an attempt. No I/O.
 
-A provider accepts a notification for any address, even for that of a scanner in the LAN. So on a route with `send_as`,
-its acceptance proves nothing:
+A provider accepts a notification for any address, even for the address of a scanner in the LAN. So if a notification
+leaves by a route with `send_as`, its acceptance does not prove that anybody will read it. Two rules follow:
 
-- If mail of a user or a trusted client fails, that address is told too, with the header only. This holds if the message
-  or its notification goes by such a route.
+- If mail of a user or a trusted client fails, the `send_as` address is notified too, and gets only the header. This
+  holds if the message or its notification goes by such a route.
 - No delay notification leaves by such a route: the provider has deferred the mail, and counts each message.
 
-A rule that discards the mail for an address also takes its notifications. The message is then not kept for them.
+A rule that discards the mail for an address also discards the notifications for that address. The failed message is
+then not kept, although nobody is notified.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ class Letter(NamedTuple):
 
     notice: Notice
     recipients: tuple[str, ...]
-    """Empty for the sender's address as it is."""
+    """Empty if the notification goes to the sender's address unchanged."""
     is_no_reply: bool = False
 
 
 class BounceRecipients:
-    """Turns a notice into letters. One per node."""
+    """Decides which notifications (`Letter`) are written for a `Notice`, and to whom. One per node."""
 
     def __init__(self, routes: Callable[[], Routes], level: Callable[[], int], discarder: Callable[[str], str]) -> None:
         """`discarder` returns the name of the rule that discards notifications for an address, or ""."""
@@ -59,7 +60,7 @@ class BounceRecipients:
         destination: Destination,
         find: Callable[[str], Awaitable[Sequence[str] | None]],
     ) -> list[Letter]:
-        """Return the letter for the sender and then that for the `send_as` address, as far as they are due.
+        """Return the letter for the sender and then the letter for the `send_as` address. Either may be missing.
 
         `recipients` is what `find` has returned for the sender. The attempt was made at `destination`.
         """
@@ -97,6 +98,6 @@ class BounceRecipients:
         return "" if destination is None else destination.send_as
 
     def _is_plain_local(self, address: str, recipients: Sequence[str]) -> bool:
-        """True for a local address that is no alias. Its mail store will say whether it has a mailbox."""
+        """True for a local address that is not an alias. Its mail store will say whether the mailbox exists."""
         is_local = self._routes().has_domain_of(address)
         return is_local and list(recipients) == [address] and self._level() >= Feature.LOSS_KINDS

@@ -1,7 +1,8 @@
 """The credentials that a route names: a password, or a client that gets access tokens.
 
-A password in a file is read for each login, so a change takes effect at once and it does not stay in memory. One that
-the cluster stores is part of the destination, so a change closes the old connections and retries the waiting mail.
+A password in a file is read for each login, so a change takes effect at once, and the password does not stay in memory.
+A password that the cluster stores is part of the destination, so a change closes the old connections and retries the
+waiting mail.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from smtpraft.runtime.keyfiles.files import UnreadableFile, UnusableFile
 
 
 class OAuthClient(NamedTuple):
-    """How a login gets its access tokens. The last three fields are like those of a `Login`'s password."""
+    """How a login gets its access tokens. The last three fields give the refresh token, as `Login` gives a password."""
 
     url: str
     id: str
@@ -59,7 +60,7 @@ class Login(NamedTuple):
         """Return the password. Call it on a thread.
 
         Raises:
-            ConfigError: there is none.
+            ConfigError: the secret is missing, or the file cannot be used.
         """
         return _read("password_file", self.password_file, self.secret, self.password)
 

@@ -5,7 +5,8 @@ while a result is overdue (`Outbox`).
 
 A thousand destinations may become due at once. Each connection takes up to a millisecond of the event loop, so starts
 are spread out to leave time for heartbeats and SMTP sessions. Starts and couriers are shared by the rule of `fairness`.
-In a full share, a light stream displaces a courier of a heavy one that is still connecting (`streams`).
+If a sender's share of the couriers is used up, a light stream of that sender displaces a heavy stream's courier that is
+still connecting (`streams`).
 """
 
 from __future__ import annotations
@@ -52,9 +53,15 @@ BEGUN_WHEN_LATE: Final = 2
 of the loop, and a delivery takes dozens of passes.
 """
 WORKING: Final = "working destinations"
-"""Counts as another route for a destination's first courier, so that its sender's silent domains do not stop it."""
+"""An extra route name, under which a destination that has accepted mail may start its first courier.
+
+So a sender whose share is used up by silent domains can still reach the domains that work.
+"""
 DISPLACING_MAX: Final = 16
-"""One sender's running couriers that have displaced another. Each has cost a server a connection without mail."""
+"""The limit on one sender's running couriers that have displaced another courier.
+
+Each displacement has cost a server a connection that carried no mail.
+"""
 HUNG_S: Final = 5.0  # how long a silent server may keep mail from its new route
 
 CourierTask = asyncio.Task[None]
@@ -82,7 +89,7 @@ class Dispatcher:
         self._threads: ThreadPoolExecutor | None = None
         self._waiting: FairQueue[DestinationQueue] = FairQueue()
         self._crowded_out: FairQueue[DestinationQueue] = FairQueue()
-        """Those that have had their turn, and found their share of the couriers used up."""
+        """The destinations that have had their turn, and found their share of the couriers used up."""
         self._has_freed = False  # a courier has ended since `_crowded_out` was last looked at
         self._starts_left = BEGUN_AT_ONCE
         self._starts_until = 0.0
@@ -201,7 +208,7 @@ class Dispatcher:
         return UNREPORTED_MAX - self._outbox.unreported - self._source.taken_ahead - self._reporter.notices_weight
 
     def is_too_early(self, queue: DestinationQueue, now: float) -> bool:
-        """True if the rate limit of `queue` forbids an attempt now. A timer then wakes the queue when it is allowed."""
+        """True if the rate limit of `queue` forbids an attempt now. A timer then wakes the queue at the right time."""
         turn_at = queue.reserve_turn(now)
         if turn_at <= now:
             return False
@@ -217,7 +224,7 @@ class Dispatcher:
             self.kick(queue)
 
     def _begin(self, queue: DestinationQueue, now: float, sender_route: SenderRoute | None = None) -> None:
-        """Start or wake the couriers that `queue` needs. If it has waited, it is the turn of `sender_route`."""
+        """Start or wake the couriers that `queue` needs. If the queue has waited, `sender_route` got the turn."""
         due = len(queue.ready)
         if self._source.draining or queue.suspended or not due or queue.is_down(now):
             return
@@ -246,7 +253,7 @@ class Dispatcher:
             due -= 1
 
     def _start_by_displacing(self, queue: DestinationQueue, streams: list[Stream]) -> bool:
-        """Start a courier for a light one of `streams` in the place of a heavy one's. Return whether that worked."""
+        """Start a courier for a light stream, in place of a heavy stream's courier. Return whether that worked."""
         if not queue.destination.mx:
             return False
         for light in filter(self._holdings.is_light, streams):
@@ -259,7 +266,7 @@ class Dispatcher:
         return False
 
     def _displace_for(self, light: Stream) -> CourierTask | None:
-        """End and return the newest courier that is still connecting, and only for a stream that yields to `light`."""
+        """End and return the newest courier that is still connecting, and whose only stream yields to `light`."""
         for session, (holder, task) in itertools.islice(reversed(self._displaceable.items()), CANDIDATES_MAX):
             if self._holdings.yields_to(holder, light):
                 has_others = any(stream != holder for stream in self._sessions[session].ready.streams())
@@ -270,7 +277,7 @@ class Dispatcher:
     def _start_courier(
         self, queue: DestinationQueue, sender_route: SenderRoute, displaced: CourierTask | None = None
     ) -> CourierTask:
-        """Start a courier. It counts for `sender_route` until it ends, also while it sends other senders' mail."""
+        """Start a courier. It counts against `sender_route` until it ends, even if it sends other senders' mail."""
         queue.slots += 1
         queue.has_reserved_slot = False
         queue.all_couriers.add(sender_route, 1)

@@ -1,18 +1,20 @@
-"""The one rule for all that a node's deliveries have in common: no sender and no route can use it up. No I/O.
+"""Shares each limit of a node's deliveries, so that no sender and no route can use it up. No I/O.
 
 Mail gets more of a limit only while its sender and its route together hold less than is free (`DynamicThreshold`).
-Where mail has to wait, the senders take turns (`FairQueue`). Within one sender's share and turns, so do its `streams`.
+Where mail has to wait, the senders take turns (`FairQueue`). Within one sender's turns, its `streams` take turns too.
+This is how much of a limit each can get:
 
     one sender on one route                    at most a third
     one sender on all routes; one route        at most half
     a second sender on that route              a ninth at once, and a fifth when both have had their turns
 
 So nothing is set aside in advance, and nobody has to say which mail is bulk. Network switches share their buffers in
-this way, by the name of dynamic thresholds.
+this way, and call it dynamic thresholds.
 
-Senders take turns to connect, for a connection to a busy server, for memory, and to be loaded from disk. Domains that
-have just taken mail count as a second route for connections, so a sender's silent domains do not stop them. DNS queries
-are limited by their sender's connections; one that stays unanswered soon stops counting against the others.
+Senders take turns to start a connection, to get a slot at a busy server, to get memory, and to be loaded from disk. For
+connections, domains that have just accepted mail count as a second route. So a sender's mail for silent domains does
+not stop its mail for working domains. DNS queries are limited by their sender's connections, and a query that stays
+unanswered soon stops counting against the other queries.
 """
 
 from __future__ import annotations
@@ -27,14 +29,17 @@ from smtpraft.spool.types import MessageInfo
 T = TypeVar("T")
 
 SenderRoute = tuple[str, ...]
-"""Whose mail it is: the name of its sender, and then that of its route. A limit may add more names."""
+"""The names under which mail counts against a limit: its sender, and then its route. A limit may add more names."""
 
 NOTIFICATIONS: Final = "<>"
 """The sender of our own notifications."""
 
 
 def sender_of(info: MessageInfo) -> str:
-    """Return the login, or else the client's address. Unlike the envelope's sender, a client cannot vary them."""
+    """Return the sender for fairness: the login, or else the client's address.
+
+    A client can choose any envelope sender, but cannot vary these two.
+    """
     return NOTIFICATIONS if info.is_bounce else info.auth or info.client_host
 
 
@@ -47,7 +52,7 @@ class DynamicThreshold:
         self.used = 0
 
     def room(self, sender_route: SenderRoute) -> int:
-        """Return how much `sender_route` may take now, before its names hold as much as is free."""
+        """Return how much `sender_route` may take now, until its sender and route together hold as much as is free."""
         gap = self._limit - self.used
         for name in sender_route:
             gap -= self._held.get(name, 0)
@@ -67,8 +72,8 @@ class DynamicThreshold:
 class FairQueue(Generic[T]):
     """A round-robin queue: the senders take turns, so do the routes of each sender, and the words on each route.
 
-    The waiters of one word keep their order. A destination with mail of several streams waits as each of them, and
-    leaves all at its first turn.
+    The waiters of one word keep their order. A destination with mail of several streams waits once for each stream.
+    When any of these entries gets its turn, all of them are removed.
     """
 
     __slots__ = ("_places", "_senders")
@@ -91,7 +96,7 @@ class FairQueue(Generic[T]):
                     yield sender, word
 
     def add(self, sender_route: SenderRoute, waiter: T, word: str = NO_WORD, *, first: bool = False) -> None:
-        """Let `waiter` wait in `sender_route` under `word`, unless it does; with `first`, ahead of the others there."""
+        """Add `waiter` under `sender_route` and `word`, unless it is there. With `first`, put it at the front."""
         words = self._senders.setdefault(sender_route[0], {}).setdefault(sender_route, {})
         word = place_of(word, words)
         if word not in words:

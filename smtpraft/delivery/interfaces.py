@@ -56,7 +56,7 @@ class LeaseHolder(Protocol):
 
 
 class Peers(Members, Protocol):
-    """The cluster's members, and the means to ask them. `cluster.Node` has it."""
+    """The cluster's members, and a way to send them queries. `cluster.Node` implements this."""
 
     def members(self) -> Sequence[Mapping[str, object]]:
         """Return the members, this node included, each with its `id`."""
@@ -65,8 +65,9 @@ class Peers(Members, Protocol):
 FindRecipients = Callable[[str, Callable[[Sequence[str] | None], None]], None]
 """Looks up who gets a notification for an address, and calls back once, possibly before it returns.
 
-The result is the final recipients, empty for the address itself, or None on a temporary failure. For the null
-sender, "", they are those of the postmaster, and empty if a double bounce cannot be sent.
+The result is the list of final recipients. It is empty if the address itself is the recipient, and None on a temporary
+failure. For the null sender, "", the result is the postmaster's recipients, and is empty if no double bounce can be
+sent.
 """
 
 
@@ -86,7 +87,7 @@ class QueueSigner(Protocol):
         """Return a message whose header is mended, with the signatures of `domain`, if that has keys."""
 
     async def signed_again(self, original: Sequence[bytes], converted: Sequence[bytes]) -> Sequence[bytes]:
-        """Return `converted` with a new signature in place of each valid one of ours that `original` has."""
+        """Return `converted`, signed anew with each of our keys that has a valid signature in `original`."""
 
 
 class RecordStore(Protocol):

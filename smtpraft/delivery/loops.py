@@ -1,16 +1,18 @@
-"""Finds the recipients whose mail must not leave, because its answer would come back and leave again. No I/O.
+"""Finds the recipients whose mail must not leave, because a reply to it would come back and leave again. No I/O.
 
-Only a route with `send_as` makes such a loop: all answers to its mail come to that one address. So only mail for that
-address is stopped, in two cases.
+Only a route with `send_as` can make such a loop, because all replies to its mail come to the `send_as` address. So only
+mail for that address is stopped, in two cases.
 
-- The route takes the null sender away, and with it what stops a bounce of a bounce (RFC 5321 §6.1). So mail from <>
-  does not leave by it, neither for the address nor for the targets of an alias of that name. Our notifications to our
-  own people and to the postmaster do leave: what answers them is such mail.
-- The address's mail is passed on to *readers* behind the route: by an alias, a rule or a mail store. If a reader sends
-  it mail with `Auto-Submitted:`, no reader gets that: the reply of each would reach the others. What a program of ours
-  writes, such as cron, is passed on unless it is a reply.
+- The route replaces the null sender, which is what normally prevents a bounce of a bounce (RFC 5321 §6.1). So mail
+  from <> does not leave by the route if it is for the `send_as` address, or for the targets of an alias of that name.
+  Our own notifications to our users and to the postmaster do leave: a bounce of them is mail from <>, and is stopped.
+- An alias, a rule or a mail store may pass the mail for that address on to *readers*, whose mail leaves by the same
+  route. If a reader sends a message with `Auto-Submitted:` to the address, no reader gets the message: each reader's
+  automatic reply would reach all the others. Mail from our own programs, such as cron, is passed on unless it is a
+  reply.
 
-These recipients fail with 5.4.6. A notification could restart the loop, so own mail is kept, and other mail counted.
+These recipients fail with 5.4.6. They cause no notification, which could restart the loop. Instead, the mail of users
+and trusted clients is kept, and other mail is only counted.
 """
 
 from __future__ import annotations
@@ -60,14 +62,17 @@ def _readers(info: MessageInfo, send_as: str) -> list[Recipient]:
 
 
 def _is_copy(info: MessageInfo, recipient: Recipient) -> bool:
-    """True for a hidden copy. In mail from a lower level, only NOTIFY=NEVER hints at one."""
+    """True for a hidden copy. Mail that was accepted at a lower cluster level shows that only by NOTIFY=NEVER."""
     if info.provenance is not None:
         return recipient.ordinal in info.provenance.copies
     return info.dsn is not None and info.dsn.notify(recipient.ordinal) == "NEVER"
 
 
 def _ordinals_for(send_as: str, recipients: Iterable[str], dsn: DsnRequest | None) -> set[int]:
-    """Return the recipients that are `send_as` or stand for it. A client's ORCPT counts: its alias can loop too."""
+    """Return the ordinals of the recipients that are `send_as`, or whose original address it is.
+
+    An ORCPT that the client gave counts too, because an alias at the client can also loop.
+    """
     ordinals = {ordinal for ordinal, each in enumerate(recipients) if is_same_mailbox(send_as, each)}
     if dsn is not None:
         for given, targets in dsn.given_addresses().items():
@@ -96,7 +101,10 @@ def is_loop(answer: RecipientResult) -> bool:
 
 
 def alias_warnings(routes: Routes, reached: Callable[[str], Sequence[str]]) -> Iterator[str]:
-    """Yield a warning for each `send_as` address whose alias leads out by such a route. `reached` expands an alias."""
+    """Yield a warning for each `send_as` address that is an alias for mail that leaves by the same route.
+
+    `reached` expands an alias.
+    """
     for address in dict.fromkeys(each.send_as for each in routes.destinations if each.send_as):
         for target in reached(address):
             if (destination := routes.find(target, "")) is not None and destination.send_as == address:

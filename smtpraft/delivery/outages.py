@@ -18,8 +18,8 @@ DEFERRED_IN_TURN: Final = 32
 DEFER_PAUSE_S: Final = 0.05
 FEW_RECIPIENTS: Final = 8
 RECIPIENT_PAUSE_S: Final = 0.0001
-"""The pause, per recipient, after a job with more than a few. The outbox limits only the number of jobs. Dozens of
-large ones in a row would delay the heartbeats.
+"""The pause, per recipient, after deferring a job with more than `FEW_RECIPIENTS`. The outbox limits only the number of
+jobs, and dozens of large jobs in a row would delay the heartbeats.
 """
 
 
@@ -35,7 +35,7 @@ class Outages:
         take_due: Callable[[DestinationQueue], Job | None],
         follow: Callable[[], None],
     ) -> None:
-        """`take_due` takes a queue's next job even though it is down. `follow` has more of the backlog loaded."""
+        """`take_due` takes the next job of a destination that is down. `follow` starts loading more of its backlog."""
         self._source = source
         self._schedule = schedule
         self._outbox = outbox

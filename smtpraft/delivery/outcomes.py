@@ -93,7 +93,7 @@ GATHER_S: Final = 0.05
 transaction, and delays the next message's `250`; reporting one result alone would cost as much as accepting the
 message. The wait adds to the results that a crash may repeat, within `UNREPORTED_MAX`.
 """
-GATHER_LONE_S: Final = 0.01  # in its place after a pause of `GATHER_S`, when more results are unlikely
+GATHER_LONE_S: Final = 0.01  # replaces `GATHER_S` after an idle time of that length, when more results are unlikely
 
 Report = Callable[[Sequence[Reportable], Callable[[int], object]], Awaitable[Sequence[bool]]]
 """Reports outcomes, calls back with counts as they commit, and returns which counted. See `SpoolClient.report`."""
@@ -159,8 +159,7 @@ class OutcomeBuilder:
         """`domains_retry` is the retry schedule for `mx:` routes.
 
         `jumped_since` returns how far the clock has jumped since a given time; jumps do not count towards a message's
-        age. `level` returns the cluster's level. A delay notification
-        is sent after `delay_notice_s`; 0 turns that off.
+        age. `level` returns the cluster's level. A delay notification is sent after `delay_notice_s`; 0 turns that off.
         """
         self._node = node
         self.hostname = hostname
@@ -201,7 +200,10 @@ class OutcomeBuilder:
     def all_delivered(
         self, job: Job, answered: Sequence[tuple[Recipient, RecipientResult]], peer: RemoteHost
     ) -> Outcome | None:
-        """Like `outcome`, for nearly all mail: all recipients have it, and no notice can be due. Otherwise None."""
+        """Like `outcome`, for the usual case: all recipients were delivered, and there are no DSN parameters.
+
+        Return None in any other case.
+        """
         info, destination = job.item.info, job.queue.destination
         for _, answer in answered:
             if answer.verdict is not _IS_DELIVERED or info.dsn is not None:
@@ -286,16 +288,16 @@ class OutcomeBuilder:
                 outcome, is_loop=has_loop, is_routine=not has_loop and self._is_forwarded(info, lost, content)
             )
         if has_loop and self._level() >= Feature.ENDS and self.origins.is_own(info):
-            # A loop is only our guess, so neither NOTIFY nor the header may end the mail. What a stranger may have
-            # caused is routine, and so pushes out no other kept mail.
+            # A loop is only our guess, so the message is kept whatever its NOTIFY or its header says. If a stranger may
+            # have caused the loop, the message is marked as routine, so that it pushes out no other kept mail.
             outcome = replace(outcome, is_own=True, is_routine=not self._is_own(info, content))
         return outcome, notice
 
     def _is_own(self, info: MessageInfo, content: Sequence[bytes]) -> bool:
-        """True if the message is to be kept in case its sender does not hear of a failure.
+        """True if the message must be kept after a failure, should its sender not get the notification.
 
-        The bounces and vacation replies of a trusted mail store are not: like ours, they may go to forged senders.
-        Nor is what it redirects, which anybody may have sent.
+        The bounces and vacation replies of a trusted mail store are not kept: like our own bounces, they may go to
+        forged senders. Mail that the store redirects is not kept either, because anybody may have sent it.
         """
         if info.is_bounce or self._level() < Feature.KEPT or not self.origins.is_own(info):
             return False
@@ -307,7 +309,8 @@ class OutcomeBuilder:
     ) -> bool:
         """True if a trusted client's mail has hit the hop limit of a fixed route's server.
 
-        If that server hands our mail back, our notifications circle too. Such a bounce is the last copy of its message.
+        If that server hands our mail back to us, our notifications loop too. The notification that then fails is the
+        last copy of the message.
         """
         if destination.mx or info.is_bounce or self._level() < Feature.KEPT or not self.origins.is_own(info):
             return False
@@ -333,9 +336,9 @@ class OutcomeBuilder:
     def postponed(self, info: MessageInfo, outcome: Outcome, notice: Notice) -> tuple[Outcome, Notice | None]:
         """Return what to record while the recipients of `notice` cannot be looked up.
 
-        Its failures become deferrals, so that the next attempt notifies the sender; a delay is reported then too. A
-        delivery cannot be repeated and stays in the notice. So does everything once the message is twice its lifetime
-        old: a notification that was queued at its expiry would have expired too.
+        The failures become deferrals, so that the next attempt notifies the sender, also of a delay. A delivery cannot
+        be repeated, so it stays in the notice. Once the message is twice as old as its lifetime, nothing is postponed:
+        by then, a notification that was queued at the message's expiry would have expired too.
         """
         expired_ms = self._retry.expires_at_ms(self._counts_from_ms(info))
         attempts = max(result.attempt for result in outcome.results)
@@ -689,8 +692,8 @@ class Outbox:
 
     def _committed(self, progress: _Progress, count: int) -> None:
         self.unreported -= count
-        # The schedule relies on the order of an attempt's outcomes, so a report that may have lost its place counts
-        # until it is applied.
+        # The schedule relies on the order of an attempt's outcomes. So a report that a later report may have overtaken
+        # stays pending until it is applied.
         if not progress.left and not progress.is_overtaken and progress in self._pending:
             self._pending.remove(progress)
             self._overdue_at = self._pending[0].overdue_at if self._pending else math.inf

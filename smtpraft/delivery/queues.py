@@ -187,7 +187,7 @@ class DestinationQueues:
         return queue
 
     def servers(self, destination: Destination) -> ServerSet:
-        """Return a new means to connect to `destination`."""
+        """Return a new `ServerSet`, through which to connect to `destination`."""
         if destination.mx:
             assert self._domains is not None
             return self._domains.servers(destination)

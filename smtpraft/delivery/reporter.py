@@ -3,12 +3,13 @@
 A courier does not wait for either step. Each notification has a task of its own, which looks up its recipients, writes
 it in the sandbox and signs it. It is then proposed in the same command as the results that it reports.
 
-A delivery that is not recorded may be repeated, so it waits neither for the rest of its attempt nor for a notification
-about other recipients. It waits for its own notification, but not beyond the node's stop.
+A delivery that is not recorded may be repeated after a crash. So a delivery is reported without waiting for the rest of
+its attempt, or for a notification about other recipients. It does wait for a notification about itself, unless the node
+is stopping.
 
 A node proposes its results when it has collected 32 of them, or after 50 ms at most. While a result has been
-uncommitted for half a lease, it proposes all waiting results at once, because they may reach the log even though the
-node sees no commit.
+uncommitted for half a lease, the node proposes all waiting results at once, because they may reach the log even though
+the node sees no commit.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class AddressServices:
     discarding_rule: Callable[[str], str]
     """Names the rule that discards the notifications for an address, if there is one."""
     on_store_refusal: Callable[[str], None]
-    """Gets each address that a route's server fails."""
+    """Called with each address that the server of a fixed route has refused for good."""
 
 
 class Reporter:
@@ -128,7 +129,7 @@ class Reporter:
             client.report, client.report_at_once, patience_s=lease_s / 2, answered=self._on_answered, room=on_room
         )
         self.notices_weight = 0
-        """How many unreported results the notifications that are being written count as."""
+        """The weight of the notifications that are being written, counted in unreported results."""
 
     async def wait_notices(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the notifications that are being written."""
@@ -136,7 +137,7 @@ class Reporter:
             await asyncio.wait(self._notices, timeout=timeout_s)
 
     def close(self) -> None:
-        """Give up the notifications, and report the deliveries that wait for one. Failures will be tried again."""
+        """Cancel the notifications, and report the deliveries that waited for them. Failures will be tried again."""
         self._is_closed = True
         for task, (job, outcome) in self._notices.items():
             if task.cancel():
@@ -231,7 +232,8 @@ class Reporter:
         info = job.item.info
         began_ms = self._client.now_ms() - int(seconds * 1000)
         if job.queue.outage is not None:
-            # Its mail is deferred late. Counted now, a newsletter's dead domains would stand without its deliveries.
+            # The mail of a destination that is down is deferred late. If its failures counted for this minute, rule 3
+            # would see a newsletter's dead domains without that newsletter's deliveries.
             began_ms = info.accepted_ms
         return self._source.deferrals.concluded(job.queue.destination, info, answered, began_ms)
 
@@ -340,7 +342,11 @@ class Reporter:
         return found.result() if found.done() else None
 
     async def _write_and_report(self, job: Job, outcome: Outcome, letters: Sequence[Letter]) -> None:
-        """Report `outcome` together with its notifications. Without any, the message is not kept for want of one."""
+        """Report `outcome` together with its notifications.
+
+        `letters` is empty if none is to be sent, for example because a rule discards them. The message is then not
+        kept.
+        """
         if not letters:
             self._report(job, replace(outcome, is_own=False, is_silenced=True))
             return
@@ -395,7 +401,7 @@ def _deliveries(outcome: Outcome) -> list[Result]:
 
 
 def _addressed(outcome: Outcome, recipients: Sequence[str]) -> Outcome:
-    """Return `outcome` with the recipients of its notification: all, or the first ones if all do not fit an entry."""
+    """Return `outcome` with the recipients of its notification, or with as many of the first as fit a log entry."""
     addressed = replace(outcome, bounce_recipients=tuple(recipients))
     count = len(recipients)
     while count and not fits_one_command(addressed):

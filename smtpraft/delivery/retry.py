@@ -48,7 +48,7 @@ class RetrySchedule:
         return accepted_ms + self._expire_ms
 
     def last_attempt_ms(self, accepted_ms: int, now_ms: int) -> int:
-        """Return from when on a deferral ends the message: after its lifetime, and after this node's grace period."""
+        """Return the time from which a deferral expires the message: the end of its lifetime or of the grace period."""
         grace_left_ms = math.ceil(self._grace_left_s(self._expire_ms / 1000) * 1000)
         return max(self.expires_at_ms(accepted_ms), now_ms + grace_left_ms)
 

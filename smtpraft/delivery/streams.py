@@ -8,13 +8,13 @@ is the mail of one sender whose envelope senders begin with the same word:
     no-reply@                           no
     <>   4711@                          (no word)
 
-Only logins and trusted clients have words. All mail of a stranger is one stream.
+Only the mail of logins and trusted clients is split by words. All mail from any other client is one stream.
 
 Invariant: streams never enlarge their sender's share. Limits count senders, and senders take turns first. Streams only
-decide which of its messages a sender's turn goes to, and which of them hold its share.
+decide which message is taken when its sender has the turn, and which messages fill the sender's share.
 
-Each queue has `WORDS_MAX` places for one sender's words (`place_of`). A word keeps its place only while its mail waits
-in that queue, so nothing has to expire.
+Each queue keeps at most `WORDS_MAX` words of one sender apart, and puts all further words together (`place_of`). A word
+has its *place* in a queue only while its mail waits there, so nothing has to expire.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ Stream = tuple[str, str]
 """(sender, word)."""
 
 WORDS_MAX: Final = 8
-"""The words of one sender that have a turn of their own in one queue. Further ones share the place `OTHER_WORDS`."""
+"""How many words of one sender get turns of their own in one queue. Further words share the place `OTHER_WORDS`."""
 OTHER_WORDS: Final = "<others>"
 NO_WORD: Final = ""
 
 LIGHT_SHARE: Final = 2 * WORDS_MAX
 """A stream is light while it holds at most 1/16 of what its sender holds. So eight streams are never all light."""
-CANDIDATES_MAX: Final = 200  # the newest holders of a limit, among which a light stream looks for one to displace
+CANDIDATES_MAX: Final = 200  # a light stream looks for a message or courier to displace among this many of the newest
 CACHED_MAX: Final = 1000  # clients, and envelope senders
 
 _WORD: Final = re.compile(r"[^\W\d_]{0,32}")  # letters of any script
 
 
 def place_of(word: str, places: Collection[str]) -> str:
-    """Return the place of `word` in a queue in which its sender's mail has taken `places`."""
+    """Return the key under which `word` waits in a queue. `places` are the keys that its sender already has there."""
     if word in places or len(places) - (OTHER_WORDS in places) < WORDS_MAX:
         return word
     return OTHER_WORDS
@@ -74,8 +74,9 @@ class StreamWords:
 class Holdings:
     """Counts each stream's recipients in memory, and so tells light streams from heavy ones.
 
-    Turns do not help while a newsletter holds its sender's whole share of a limit and gives nothing back, as at silent
-    servers. A light stream then displaces a part of a heavy one, which leaves the sender's total as it was.
+    Taking turns does not help while a newsletter holds its sender's whole share of a limit and frees none of it, as
+    happens at silent servers. A light stream then displaces some mail or couriers of a heavy stream, which leaves the
+    sender's total unchanged.
     """
 
     def __init__(self) -> None:
@@ -91,7 +92,7 @@ class Holdings:
                 held.pop(name, None)
 
     def is_light(self, stream: Stream, more: int = 0) -> bool:
-        """True if `stream` holds little of what its sender holds, even with `more`."""
+        """True if `stream`, even with `more` added, holds at most 1/`LIGHT_SHARE` of what its sender holds."""
         return (self._held.get(stream, 0) + more) * LIGHT_SHARE <= self._held.get(stream[0], 0)
 
     def yields_to(self, holder: Stream, light: Stream) -> bool:

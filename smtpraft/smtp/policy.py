@@ -133,7 +133,7 @@ class ClusterDomains:
         self.use_acceptance(AcceptanceLimits())
 
     def use_acceptance(self, acceptance: AcceptanceLimits) -> None:
-        """Set what at least one node allows, this one included."""
+        """Set the cluster's most permissive limits. They allow whatever this node or any other member allows."""
         self.acceptance = acceptance
         self.in_relay_networks = _matcher(acceptance.relay_networks)
 

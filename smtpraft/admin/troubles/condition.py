@@ -56,7 +56,7 @@ class RefusingRoute(Struct):
     cause: str = ""
     """Empty if the server refuses with `5xx`. Otherwise `account`, `no-route`, `silent` or `other`."""
     only_sender: str = ""
-    """One of the senders whose mail it refuses, if it takes that of the others."""
+    """A sender whose mail the relay refuses, if the relay accepts the mail of other senders. Otherwise empty."""
     failed_recipients: int = 0
     delivered_recipients: int = 0
     """Both count the recent recipients, if a third of them have failed. Otherwise they are 0."""

@@ -69,7 +69,10 @@ def records_of(
 
 
 def _addresses(row: Mapping[str, Any]) -> set[str]:
-    """Return the public addresses of a member. One that is down does not report those from which it sends."""
+    """Return the public addresses of a member: its cluster address, and the source addresses of its outgoing mail.
+
+    A member that is down does not report its source addresses, so they are then missing.
+    """
     hosts = [source["address"] for source in row.get("sources") or ()]
     hosts += [parse_listen(row["address"])[0]] if row["address"] else []
     return {host for host in hosts if ip_address_in(host) is not None and not is_reserved(host)}

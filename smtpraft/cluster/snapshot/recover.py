@@ -261,7 +261,10 @@ class Salvage:
                     yield other.found.directory, index, command
 
     def uncompared(self) -> list[Survivor]:
-        """Return the unused survivors that could have another history unnoticed. Raises as `base`."""
+        """Return the survivors that the recovery does not use, and whose logs cannot be shown to agree with a used log.
+
+        Such a survivor may have a different history, and nothing would reveal that. Raises the same errors as `base`.
+        """
         used = {self._saved, *(log for log, _ in self._used())}
         return [
             copy.found

@@ -7,9 +7,9 @@ Text and display names use RFC 2047, parameters use RFC 2231, and domains use A-
     To: jürgen@example.org                    To: =?utf-8?q?j=C3=BCrgen=40example=2Eorg?= :;
     Content-Type: image/png; name="ä.png"     Content-Type: image/png; name*=utf-8''%C3%A4.png
 
-An address with a non-ASCII local part has no ASCII form. It becomes the name of an empty group (RFC 6857 §3.1.8), so
-it stays readable and a reply cannot go to the wrong person. The author of a signed message keeps its
-domain instead, because verifiers ignore the signatures of a message without one. ASCII words are left unchanged.
+An address with a non-ASCII local part has no ASCII form. It becomes the name of an empty group (RFC 6857 §3.1.8), so it
+stays readable and a reply cannot go to the wrong person. The author of a signed message keeps its domain instead,
+because verifiers ignore the signatures of a message whose author has no domain. ASCII words are left unchanged.
 
     From: jürgen@example.org (signed)         From: <=?utf-8?q?j=C3=BCrgen?=@example.org>
 """

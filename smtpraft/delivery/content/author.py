@@ -6,8 +6,9 @@
                                            Reply-To: Cron Daemon <the envelope's sender>
 
 Whatever the message had, the result has exactly one `From:` field, which is written anew and has no other address. So
-an `@` in the name becomes ` at `: parsers disagree on whether that is the address. `Sender:` is dropped, because
-providers judge it too. So are DKIM signatures: all of them cover `From:`, and some providers refuse a second one.
+an `@` in the display name becomes ` at `: some parsers would take that name for the address. `Sender:` is dropped,
+because providers check that field too. DKIM signatures are dropped as well: all of them cover `From:`, and some
+providers refuse a second signature.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _ENCODED_WORD: Final = re.compile(r"=\?[\w*-]++\?[bBqQ]\?[\w!*+/=.-]*+\?=", re.A
 
 
 def with_author(request: tuple[str, str], blocks: Sequence[bytes]) -> Sequence[bytes]:
-    """Rewrite the blocks with a message's header, for (the route's address, envelope sender).
+    """Rewrite the blocks that hold a message's header. `request` is (the route's address, the envelope sender).
 
     The result begins with `SIGNED` if a DKIM signature is left, otherwise with `UNSIGNED`. It is empty if the header
     is too long to be parsed.
@@ -108,7 +109,7 @@ def written_addresses(value: bytes) -> list[str]:
 
 
 def _is_address(token: re.Match[str]) -> bool:
-    """True for angle brackets, and for a word with an `@` that is no part of a name, as in `ann@lan <ann@lan>`."""
+    """True for angle brackets, and for a word with an `@` that is not in a display name (`ann@lan <ann@lan>`)."""
     if token.lastgroup != "word":
         return token.lastgroup == "angle"
     return "@" in token[0] and not _REST_OF_NAME.match(token.string, token.end())

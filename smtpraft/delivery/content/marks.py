@@ -53,7 +53,7 @@ class HeaderMarks:
 
     def is_from(self, address: str) -> bool:
         """True if `From:` has this address. A display name or a comment does not count."""
-        if self._authors is None:  # it is asked for each of a thousand recipients
+        if self._authors is None:  # cached, because this may be called for each of a thousand recipients
             self._authors = set(written_addresses(self._value(b"from")))
         return address.lower() in self._authors
 

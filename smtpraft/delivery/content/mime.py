@@ -260,7 +260,7 @@ def _relabelled(fields: list[bytes], encoding: bytes) -> list[bytes]:
 
 
 def _below_trace(fields: list[bytes]) -> int:
-    """Return the place below our `Received:`, which is the first field unless the sender checks have put one above."""
+    """Return the index after our `Received:`, which is first unless the sender checks have put a field above it."""
     return 2 if fields and header.name(fields[0]) == b"authentication-results" else 1
 
 

@@ -111,14 +111,18 @@ class MailText:
         self._failures: dict[mime.ContentLimits, tuple[str, str]] = {}
         self._converting = asyncio.Lock()
         self.taken_unchanged: bool | None = None
-        """Whether a mail store has taken or refused the form that `offers_unchanged` is about; None until it has."""
+        """True if a mail store has accepted the unconverted form, False if it has refused it, None before its answer.
+        """
 
     def shared(self) -> MailText:
-        """Return a `MailText` for another attempt. The two have all in common but `taken_unchanged`."""
+        """Return a `MailText` for another attempt. The copy shares all state except `taken_unchanged`."""
         return copy.copy(self)
 
     def offers_unchanged(self, eight_bit: bool, smtputf8: bool) -> bool:
-        """True if a mail store should get the unconverted form, although an SMTP server with its extensions may not."""
+        """True if a mail store should first be offered the unconverted form.
+
+        An SMTP server with the same extensions would get a converted form.
+        """
         if self._suits_all or self.taken_unchanged is False:
             return False
         limits = self._limits(eight_bit, smtputf8)
@@ -205,7 +209,10 @@ class LongText(MailText):
     __slots__ = ("_change_whole",)
 
     def __init__(self, examined: MailText, unconverted: Form, has_long_line: bool, change_whole: ChangeWhole) -> None:
-        """`examined` is the message or its header; it says how to convert. The next two describe the whole message."""
+        """`examined` is the message or only its header, and supplies the settings for a conversion.
+
+        `unconverted` and `has_long_line` describe the whole message.
+        """
         super().__init__((), examined._smtputf8, examined._sandbox, examined._sign_again)
         self._unconverted = unconverted
         self._too_long = has_long_line
@@ -239,8 +246,8 @@ async def examined(
 def _examining(loop: asyncio.AbstractEventLoop) -> asyncio.Lock:
     """Return the lock that allows at most one examination in each pass of `loop`.
 
-    A search in a long header holds the GIL for milliseconds, and the loop may wait for one after each system call.
-    Examinations that followed each other at once would stretch a pass beyond an election timeout.
+    A search in a long header holds the GIL for milliseconds, and after each system call the loop may have to wait for
+    such a search. Examinations that followed each other at once would stretch a pass beyond an election timeout.
     """
     return asyncio.Lock()
 
@@ -263,4 +270,4 @@ def _form(blocks: Sequence[bytes], eight_bit: bool, may_be_utf8: bool) -> Form:
 
 
 NO_TEXT: Final = MailText(())
-"""For a transaction whose form is given apart, or that sends no text."""
+"""A placeholder for a transaction whose `Form` is passed separately, or that sends no text."""

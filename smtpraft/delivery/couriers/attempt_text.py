@@ -18,7 +18,7 @@ class AttemptText:
     """Opens a job's text when it is needed, and again after each `release`. Its coroutines raise as `StoredText`'s."""
 
     def __init__(self, source: WorkSource, job: Job, begun: Attempt | None = None) -> None:
-        """`begun` has brought its whole text from the fast path."""
+        """`begun` is an attempt that the fast path has handed over. It already holds the whole text."""
         self._source = source
         self._job = job
         self._stored: StoredText | None = None
@@ -48,7 +48,7 @@ class AttemptText:
         return self._prepared
 
     async def secure_for_copy(self) -> None:
-        """If a delivery is to have a mailbox copy, make sure that the text is still there when the store answers."""
+        """If the delivery needs a mailbox copy, make sure that the text is still available when the store answers."""
         copies, job = self._source.copies, self._job
         if copies is None or not copies.are_wanted(job.queue.destination) or copies.has_text(job):
             return
@@ -64,7 +64,7 @@ class AttemptText:
             self._source.copies.end_attempt(self._job)
 
     def release(self) -> None:
-        """Give up the text. What the attempt has learnt about its server stays."""
+        """Free the text. `taken_unchanged` is remembered, in case the text is opened again."""
         if self._prepared is not None:
             self._taken_unchanged = self._prepared.taken_unchanged
         if self._stored is not None:

@@ -1,9 +1,11 @@
 """Decides when a domain gets more connections: only for mail that has waited while a session was open.
 
-A new connection costs five or six round trips and a TLS handshake, and an open one sends a message in one or two. If
-every waiting message got its own, a backlog would cause handshakes, and those more backlog.
+A new connection costs five or six round trips and a TLS handshake, and an open connection sends a message in one or two
+round trips. If every waiting message got its own connection, a backlog would cause handshakes, and the handshakes would
+cause more backlog.
 
-Other routes are not held back: they are few, so their connections stay open and are paid for once.
+This applies only to `mx:` routes. Other routes have few destinations, so their connections stay open and are set up
+only once.
 """
 
 from __future__ import annotations

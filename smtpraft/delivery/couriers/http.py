@@ -30,7 +30,7 @@ log = logging.getLogger("smtpraft.delivery.http.courier")
 
 
 class HttpCourier(SmtpCourier):
-    """Sends requests where `SmtpCourier` runs transactions. It takes jobs, connects, idles and stops alike."""
+    """Sends HTTP requests in place of SMTP transactions. It takes jobs, connects, idles and stops as its base class."""
 
     async def _transactions(
         self, job: Job, text: AttemptText, pending: list[Recipient], answered: Answered, begun: Attempt | None
@@ -56,9 +56,10 @@ class HttpCourier(SmtpCourier):
             del pending[: len(group)]
 
     async def _post(self, job: Job, text: AttemptText, group: Sequence[Recipient]) -> RecipientResult:
-        """Post the message for `group`. If a kept connection turns out to be closed, post it again on a new one.
+        """Post the message for `group`. If a reused connection turns out to be closed, post again on a new connection.
 
-        The program may have got the first request too. It would get the same repeat at the next attempt.
+        The program may have received the first request too. Waiting would not help: the next attempt would repeat the
+        request as well.
         """
         source, info = self._source, job.item.info
         sender, recipients = info.sender_for(group[0]), [recipient.address for recipient in group]
@@ -66,7 +67,7 @@ class HttpCourier(SmtpCourier):
             connection = await self._ready_connection(())
             was_usable = connection.usable
             prepared = await text.prepared()
-            if was_usable and not connection.usable:  # the program has not waited for that
+            if was_usable and not connection.usable:  # the program closed the connection meanwhile
                 connection = await self._ready_connection(())
             assert isinstance(connection, HttpConnection)
             mail = OutgoingMail(info.id, sender, recipients, prepared, source.may_send(job), source.in_contact)

@@ -44,10 +44,11 @@ from smtpraft.protocols.tls.layer import RECORD_BYTES_MAX
 from smtpraft.spool.types import DsnRequest, MessageInfo
 
 PATIENCE_S: Final = 5.0
-"""How long a message whose envelope was sent waits for the previous one, before it moves to another connection."""
+"""How long a message whose envelope was sent waits for the previous message, before it moves to another connection."""
 
 COPIES_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Each connection has its own copy of a text here. To a domain, that may take its courier's part of this many bytes."""
+"""On the fast path, each connection holds a whole text. On `mx:` routes, all couriers share this many bytes for that.
+"""
 
 ENVELOPE_BYTES_MAX: Final = 2048  # about 50 recipients
 SEALED_TEXT_BYTES_MAX: Final = RECORD_BYTES_MAX - ENVELOPE_BYTES_MAX
@@ -77,7 +78,7 @@ class PipelineSource(Protocol):
 
 
 def is_simple(job: Job) -> bool:
-    """True if the job's size and envelope qualify for the fast path. Its text and the connection may still not."""
+    """True if the job's size and envelope qualify for the fast path. The text and the connection are checked later."""
     if job.is_fast:
         return _is_small(job.size_bytes, job.queue)
     info = job.item.info
@@ -97,14 +98,15 @@ def _is_small(size_bytes: int, queue: DestinationQueue) -> bool:
 
 
 def is_turn_over(connection: SmtpConnection, queue: DestinationQueue) -> bool:
-    """True if a connection should take no more jobs, because another sender has waited for its slot."""
+    """True if a connection should take no more jobs: its time slice is over, and another stream waits for its slot."""
     return connection.site is not None and bool(queue.ready) and connection.site.is_turn_over(queue.ready.count)
 
 
 def must_give_way(connection: SmtpConnection, queue: DestinationQueue) -> bool:
     """True if a connection without work should close, because other destinations wait for its slot or courier.
 
-    It stays while the next message has its trial run. That takes milliseconds, and the next turn may take a minute.
+    The connection stays open while the next message has its trial run. A trial run takes milliseconds, and the wait for
+    a new slot may take a minute.
     """
     is_wanted = queue.closes_idle or (connection.site is not None and connection.site.is_wanted)
     return is_wanted and not queue.awaiting_trial
@@ -159,7 +161,7 @@ class Attempt:
         self.view: memoryview | None = None
         """For a fast job, in place of `content`: its text, which can be sent as it is."""
         self.rewritten: Rewritten | None = None
-        """What `send_as` has made of the message. The slow path goes on with it, even if routes or keys change."""
+        """The message as `send_as` has rewritten it. The slow path uses this form, even if routes or keys change."""
         self.envelope = b""
         self.blocks: Sequence[bytes] = ()
         """The content as it is sent, before dot-stuffing."""
@@ -359,7 +361,8 @@ class Pipeline:
         """Send the end of the text with its final dot, followed by the next message's envelope."""
         connection, queue = self._connection, self._queue
         behind = None
-        # Nothing follows a dot that gets several replies: if one were missing, the reply to MAIL would pass for it.
+        # No envelope follows a dot that gets several replies: if one of those were missing, the reply to MAIL would be
+        # taken for it.
         may_follow = not attempt.is_first and connection.result_count(attempt.job.recipient_count()) == 1
         if may_follow and len(queue.ready) >= queue.connections:
             behind = self._next = self._taken()

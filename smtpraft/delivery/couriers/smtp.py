@@ -68,19 +68,19 @@ class SmtpCourier:
             self._connection.abort()
 
     def cut(self, queue: DestinationQueue, silent_s: float) -> None:
-        """Call `abort_if_silent` on the connection, if it is one of `queue`."""
+        """Call `abort_if_silent` on the connection, if this courier works for `queue`."""
         if queue is self._queue and self._connection is not None:
             self._connection.abort_if_silent(silent_s)
 
     def retire(self, silent_s: float) -> None:
-        """Open no more sessions, give up one that is being opened, and `cut` the open one."""
+        """Open no more sessions, give up a session that is being opened, and `cut` the open session."""
         if self._connecting is not None and not self._is_retired:
             self._connecting.reschedule(self._loop.time())
         self._is_retired = True
         self.cut(self._queue, silent_s)
 
     def displace(self) -> bool:
-        """End this courier if it still waits for its first session. Return whether it does. Its job keeps its place."""
+        """End this courier and return True, if it still waits for its first session. Its job keeps its place."""
         if self._connecting is None or self._connecting.expired() or self._is_retired or self._peer is not NO_HOST:
             return False
         self._is_displaced = True
@@ -119,7 +119,7 @@ class SmtpCourier:
         return Pipeline(self._source, self._queue, connection, self._peer).run()
 
     def _unblock(self) -> bool:
-        """Let the destination connect again. Return True if it is going to."""
+        """Let the destination connect again. Return True if it has mail due and may start a courier."""
         queue = self._queue
         queue.blocked, queue.has_reserved_slot = None, True
         self._source.kick(queue)
@@ -359,7 +359,7 @@ class SmtpCourier:
                 was_usable = connection.usable
                 await text.secure_for_copy()
                 await text.prepared()
-                if was_usable and not connection.usable:  # the server has not waited for that
+                if was_usable and not connection.usable:  # the server closed the connection meanwhile
                     connection, is_reused = await self._ready_connection(fallback.asked), False
             server = connection.server
             if fallback.asked:
@@ -387,7 +387,9 @@ class SmtpCourier:
         return server
 
     def _should_pause(self, job: Job, fallback: ServerFallback) -> bool:
-        """True if a list should leave its connection to another stream now. Its other recipients are then due again.
+        """True if a job with many recipients should yield its connection to another stream now.
+
+        The job's remaining recipients are then due again.
 
         An attempt that has had a failure goes on, so that its sender gets one notification and not several.
         """
@@ -467,7 +469,7 @@ class SmtpCourier:
         return server
 
     def _act(self, job: Job, info: MessageInfo, fallback: ServerFallback) -> None:
-        """Do what `SessionFailures` says of a finished attempt's servers. `info` is the message as it was sent."""
+        """Pass a finished attempt to `SessionFailures`, and act on its verdict. `info` is the message as sent."""
         queue, first = self._queue, fallback.first
         is_own_at_relay = self._is_own_at_relay(job)
         scope, is_tried_last = queue.session_failures.ended(
@@ -487,7 +489,10 @@ class SmtpCourier:
             self._leave()  # a new login may help
 
     def _is_own_at_relay(self, job: Job) -> bool:
-        """True for own mail at a relay. `SessionFailures` knows it by its sender as it was before `send_as`."""
+        """True if a user or a trusted client sends this message through a relay.
+
+        `SessionFailures` counts such mail under its original sender, not under the `send_as` address.
+        """
         records, info = self._source.route_records, job.item.info
         return info.sender != "" and records.is_relay(self._queue.destination) and records.is_own(info)
 

@@ -73,7 +73,7 @@ class WorkSource(Protocol):
         """Return a job to the schedule without a further result; with `first`, to the front of its queue."""
 
     def set_aside(self, job: Job) -> None:
-        """Give back a large job that has no room at its destination. It keeps its turn: see `large_mail`."""
+        """Give back a large job that has no room at its destination. It keeps its place in the order: `large_mail`."""
 
     def reload(self, job: Job) -> None:
         """Give back a job whose message was not found, and have the message read again."""
@@ -102,7 +102,7 @@ class WorkSource(Protocol):
         """Record that no session could be opened. Return what that means for the destination."""
 
     def suspect(self, recipient: str, sender: str = "") -> None:
-        """Find out whether only other nodes reach the destination of such mail, although no attempt has failed."""
+        """Find out whether only other nodes can reach this recipient's destination, although no attempt has failed."""
 
     def session_broke(self, queue: DestinationQueue, answer: RecipientResult) -> None:
         """Record that a session broke during a transaction."""

@@ -60,8 +60,8 @@ class _Expected(enum.Enum):
 class AnswerParser(ReplyParser):
     """Turns each final answer into a `Reply` with its HTTP status and no text, as soon as its header is complete.
 
-    Bodies are skipped. If the end of one is in any doubt, the connection is given up, so that no part of a body can
-    pass for the next answer.
+    Bodies are skipped. If it is not certain where a body ends, the connection is given up, so that no part of a body
+    can be taken for the next answer.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,8 @@
 """One HTTP/1.1 connection to a program, which carries one request at a time.
 
-The last byte of a request is its final dot: it is written only right after a check of the lease (`smtp.client`). A long
-text is read while it is sent. If a piece cannot be read, the connection is dropped, and the request stays incomplete.
+The last byte of a request is treated like SMTP's final dot: it is written only right after a check of the lease
+(`smtp.client`). A long text is read while it is sent. If a piece cannot be read, the connection is dropped, and the
+request stays incomplete.
 
 The connection sends no cookies, uses no proxy and follows no redirect.
 """
@@ -89,7 +90,7 @@ class HttpConnection(SmtpConnection):
         self._parser = self._answer_parser = AnswerParser()
         self.common_lines = b""
         self.was_stale = False
-        """True if the program has closed this kept connection in place of an answer to the last request."""
+        """True if the program closed this reused connection instead of answering the last request."""
 
     async def _greet(self, hostname: bytes, tls: TlsClient, requirements: TlsRequirements) -> None:
         if requirements.implicit:
@@ -145,7 +146,7 @@ class HttpConnection(SmtpConnection):
         return result
 
     async def _all_but_end(self, mail: OutgoingMail, unsent: bytes) -> bytes | None:
-        """Send `unsent` and the text, except for the last piece, which is returned. None if the program cuts in."""
+        """Send `unsent` and the text, but return the last piece unsent. None if the program answers or closes early."""
         form = mail.text.unconverted
         if form.rest is not None:
             self.limit_unsent(UNSENT_BYTES_MAX)

@@ -11,8 +11,8 @@
     X-Original-To: a@example.org        one for each recipient; Action Mailbox routes by it
     the message
 
-Invariant: the key and the body are the same on every node and at every try, because programs drop a repeat by one of
-them. So neither may depend on a time, a node or an attempt. `MessageInfo.accepted_ms` is such a time.
+Invariant: the key and the body are the same on every node and at every try, because a program recognises a repeat by
+its key or by its body. So neither may depend on a node, an attempt or a time, not even on `MessageInfo.accepted_ms`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def common_lines(url: str, user: str, password: bytes) -> bytes:
 def message_lines(mail: OutgoingMail, beginning: Sequence[bytes]) -> bytes:
     """Return all that lies between `common_lines` and the message. The addresses have passed `addresses.check`.
 
-    `beginning` is `StoredText.beginning`. The key has its hash, because queue ids recur after a restore.
+    `beginning` is `StoredText.beginning`. The key includes a hash of it, because queue ids recur after a restore.
     """
     originals = "".join([f"X-Original-To: {address}\r\n" for address in mail.recipients])
     added = f"Return-Path: <{mail.sender}>\r\n{originals}".encode()

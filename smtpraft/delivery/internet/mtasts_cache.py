@@ -7,8 +7,8 @@
     nothing, or no answer         no       none
 
 A policy is renewed in the background after a day or half of its life, whichever is shorter, also while its TXT record
-is hidden (§3.3, §10.2). Otherwise one blocked request at its expiry would remove it. A domain that gets no mail is
-renewed `IDLE_RENEWALS_MAX` times.
+is hidden (§3.3, §10.2). Otherwise an attacker could remove the policy by blocking one request at its expiry. The policy
+of a domain that gets no more mail is renewed `IDLE_RENEWALS_MAX` times.
 
 Enforced policies are also records of the cluster (`mtasts_store`), and so outlive this node and its cache.
 
@@ -241,5 +241,8 @@ def _renewal_ms(known: FetchedPolicy) -> int:
 
 
 def _id_to_renew(known: FetchedPolicy, texts: Found[str]) -> str:
-    """Return the id to renew a policy under; "" if it may expire: DNSSEC proves that its TXT record is gone."""
+    """Return the id under which to renew a policy.
+
+    Return "" if the policy may expire: its TXT record is missing, and DNSSEC proves that or the policy is not enforced.
+    """
     return policy_id(texts.records) or (known.id if known.mode is Mode.ENFORCE and not texts.secure else "")

@@ -100,7 +100,8 @@ class PolicyFetcher:
     def _new_socket(self, server: aiohttp.AddrInfoType) -> socket.socket:
         """Return a socket for `server`, bound to `delivery.source_address` if the machine has that address.
 
-        Otherwise the kernel chooses: after a failed request, mail could leave without the domain's policy.
+        If the machine lacks the address, the kernel chooses the source. The request must not fail for that reason,
+        because mail could then leave without the domain's policy.
         """
         family, kind, protocol, _, address = server
         with contextlib.ExitStack() as undo:

@@ -125,7 +125,7 @@ class DomainServers:
     """The servers of one domain."""
 
     def __init__(self, domain: str, internet: Internet, tls_check: Check | None = None) -> None:
-        """`tls_check` is that of the route."""
+        """`tls_check` is the certificate check that the route asks for, if any."""
         self._tls_check = tls_check
         self._domain = domain
         self._internet = internet

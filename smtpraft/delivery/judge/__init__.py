@@ -10,6 +10,9 @@
     troubles    what the operator is told
     tallies     waiting and returned mail by destination, whatever the rules say
 
-docs/failures.md states the rules. Rules 3 to 5 change no delivery, except that rule 2 asks whether rule 3 holds.
-A change of a rule must improve the scores of `python -m tests.days`.
+*Own* mail is that of a user or a trusted client, and all other clients are *strangers*. A message is *returned* when it
+fails for good.
+
+docs/failures.md states the rules. Rules 3 to 5 change no delivery, except that rule 2 asks whether rule 3 holds. A
+change of a rule must improve the scores of `python -m tests.days`.
 """

@@ -58,7 +58,7 @@ class SessionFailures:
     """The failures of one destination's servers since a transaction ended normally. The caller passes the time."""
 
     def __init__(self, pause_s: Callable[[], float]) -> None:
-        """`pause_s` returns the time between probes for a refused sender, or for other servers that were all down."""
+        """`pause_s` returns how long to pause a refused sender, or fallbacks that have reached no other server."""
         self._pause_s = pause_s
         self.unanswered: dict[str, Failure] = {}
         """The messages whose retry got no reply to its final dot. Their next attempt begins at another server."""
@@ -88,9 +88,10 @@ class SessionFailures:
     def ended(
         self, info: MessageInfo, fallback: ServerFallback, now: float, *, is_down: bool, is_own_at_relay: bool
     ) -> tuple[FailureScope | None, bool]:
-        """Return the scope of an attempt's failure, or None if it ended normally; and whether to try its server last.
+        """Return the scope of an attempt's failure, and whether its server should be tried last from now on.
 
-        `is_own_at_relay`: a user or a trusted client sends by a relay. One such sender never marks the relay as down.
+        The scope is None if the attempt ended normally. `is_own_at_relay` is True if a user or a trusted client sends
+        through a relay. The failures of a single such sender never mark the relay as down.
         """
         if fallback.first is None:
             return None, False

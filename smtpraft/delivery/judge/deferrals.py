@@ -1,9 +1,11 @@
 """Decides which mail is deferred although no server has asked for that. No I/O.
 
-Rule 1: all mail is tried when it is due. Only known words for the account pause a sender, for at most a minute.
+Rule 1: all mail is tried when it is due. The only exception: a reply that is known to be about our account pauses its
+sender's mail, for at most a minute.
 
-Rule 2: a relay may return ten messages between two deliveries. Further `5xx` replies defer. While rule 3 holds, so does
-every `5xx` without recipient words. A final status always returns the message.
+Rule 2: a relay may refuse ten messages for good between two deliveries. After that, a `5xx` reply only defers the
+message. While rule 3 holds, a `5xx` also defers unless it is known to be about the recipient (`has_recipient_words`). A
+final status (`has_final_status`) always returns the message to its sender.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ class Deferrals:
         """False if `paused` would return None for every message."""
 
     def heard(self, destination: Destination, answer: RecipientResult) -> RecipientResult:
-        """Return a server's refusal as a deferral if it concerns our account or login, or the route lists it."""
+        """Turn a refusal into a deferral if it concerns our account or login, or is in the route's `defer_replies`."""
         if answer.code < 400:
             return answer
         is_final = answer.verdict is DeliveryStatus.FAILED
@@ -87,7 +89,7 @@ class Deferrals:
     # --- Rule 2
 
     def _judged(self, destination: Destination, info: MessageInfo, answer: RecipientResult) -> RecipientResult:
-        """Return a `5xx` as it is, or as a deferral. These are the manual's rows in order, after those of `heard`."""
+        """Return a `5xx` unchanged, or as a deferral. The checks follow the manual's table, after those in `heard`."""
         if answer.verdict is not DeliveryStatus.FAILED or answer.code < 500:
             return answer
         if not self._records.is_relay(destination) or has_final_status(answer):

@@ -1,7 +1,8 @@
 """Rule 5: mail is *harmed* if it has waited an hour, or was returned within 12 hours, without an excuse. No I/O.
 
-This file keeps the returned mail of one route. `waiting` finds the mail that waits, `RouteRecords.is_excused` has the
-excuses, and the node that judges the cluster adds up the nodes' counts.
+An *excuse* is an everyday cause, such as a wrong address (`RouteRecords.is_excused`). This module counts the returned
+mail of one route, and `waiting` finds the mail that waits. The node that judges the cluster adds up the counts of all
+nodes.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from smtpraft.runtime.cache import put_bounded
 from smtpraft.spool.types import MessageId
 
 HOUR_MS: Final = 3_600_000
-RETURNED_HOURS: Final = 12  # a quiet route needs so long to gather five returns
-DELIVERED_PER_HARMED: Final = 100  # on a busy route, some mail always fails in words that no list has
+RETURNED_HOURS: Final = 12  # a quiet route needs this long to gather five returned messages
+DELIVERED_PER_HARMED: Final = 100  # on a busy route, some mail always fails with a reply that we do not recognise
 HARMED_ENOUGH: Final = 1000  # messages, however much was delivered
 RETURNED_MAX: Final = 2 * HARMED_ENOUGH
 
@@ -34,7 +35,7 @@ class Harm:
 
     def __init__(self) -> None:
         self.returned: dict[MessageId, DatedAnswer] = {}
-        """The newest last. A delivery erases none: the fault may hit only a part of the mail."""
+        """The newest last. A delivery removes no entry: the fault may hit only a part of the mail."""
         self.delivered_by_hour: defaultdict[int, int] = defaultdict(int)
         """Recipients, by the number of the hour since 1970."""
 

@@ -1,6 +1,7 @@
 """Records what this node's attempts have shown of each route. The rules read these facts. No I/O.
 
-Notifications never count: a relay may take them and nothing else, and those to forged senders always fail.
+Notifications never count. A relay may accept notifications and refuse all other mail, and notifications to forged
+senders always fail.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from smtpraft.spool.types import MessageId, MessageInfo, Recipient
 
 REMEMBERED_MAX: Final = 2000  # returned messages, and refused senders, for each route
 REACHED_MAX: Final = 2000  # domains
-STRANGERS: Final = "<strangers>"  # all of them are one sender
+STRANGERS: Final = "<strangers>"  # all strangers count as one sender
 
 Answers = Sequence[tuple[Recipient, RecipientResult]]
 
@@ -38,9 +39,10 @@ class RouteRecord:
     returned: dict[MessageId, DatedAnswer] = field(default_factory=dict)
     """The messages that were returned since the last delivery."""
     spent_returns: dict[MessageId, DatedAnswer] = field(default_factory=dict)
-    """The part of rule 2's ten that is used up. `Deferrals` adds to it, and a delivery of own mail empties it."""
+    """The returned messages that count against rule 2's ten. `Deferrals` adds them; a delivery of own mail clears them.
+    """
     refused_senders: dict[str, DatedAnswer] = field(default_factory=dict)
-    """The last words for the account that each sender has got since its last delivery."""
+    """For each sender, the last reply about our account since the sender's last delivery."""
     takes_other_senders: bool = False
     """True if the route has delivered mail since `refused_senders` last got a new sender."""
     reached: dict[str, None] = field(default_factory=dict)
@@ -85,7 +87,10 @@ class RouteRecords:
         return self.last_deliveries.get(self.of(destination).key, 0)
 
     def sender_of(self, info: MessageInfo) -> str:
-        """Return the sender that a message counts for, "" for a notification. A tag often differs for each message."""
+        """Return the sender that a message counts for, or "" for a notification.
+
+        The address's tag is removed, because it often differs for each message.
+        """
         if not info.sender:
             return ""
         return without_tag(info.sender.lower(), TAG_DELIMITER) if self.is_own(info) else STRANGERS
@@ -105,7 +110,10 @@ class RouteRecords:
         seconds: float,
         message: Callable[[], MessageInfo],
     ) -> None:
-        """Record the deliveries of an attempt of `seconds`. `message` is dear for a fast job, and rarely called."""
+        """Record the deliveries of an attempt that took `seconds`.
+
+        `message` returns the `MessageInfo`. That is costly for a fast job, so it is called only when needed.
+        """
         if not sender:
             return
         record = self.of(destination)
@@ -152,7 +160,7 @@ class RouteRecords:
                 record.harm.note_returned(info.id, answer, now_ms)
 
     def forget_harm(self) -> None:
-        """Let the mail that was returned so far no longer count for rule 5, because an operator reports a repair."""
+        """Stop counting the mail returned so far for rule 5, because an operator has reported a repair."""
         for record in self.by_route.values():
             record.harm.returned.clear()
 

@@ -1,4 +1,8 @@
-"""Says what a reply is about. Its digits alone do not tell, and no list of words is complete. No state."""
+"""Says what a reply is about, by its status and by known phrases in its text. No state.
+
+The reply's code alone does not tell, and no list of phrases is complete. A reply has *account words* if it is known to
+be about our account, and *recipient words* if it is known to be about the recipient or the message's size.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ def has_recipient_words(answer: RecipientResult, *, is_relay: bool) -> bool:
     """True if a failure is known to be about a wrong address, a size, a full mailbox or greylisting."""
     if words_of(answer) in (Words.ADDRESS, Words.SIZE, Words.LATER):
         return True
-    # Relays use the vague statuses for all mail that they do not take. So do block lists with a bare 550 (5.0.0).
+    # A relay uses the vague statuses for any mail that it refuses. Block lists do the same with a bare 550 (5.0.0).
     return not is_relay and answer.status != "5.0.0" and refuses_address(answer)
 
 
@@ -79,7 +83,7 @@ def plain_words(text: str) -> tuple[str, ...]:
 
 
 def is_listed(answer: RecipientResult, entries: Sequence[str]) -> bool:
-    """True if the reply begins with an entry such as `550 5.4.6` or `5.4.6`, or has one such as `limit` anywhere."""
+    """True if the reply matches an entry: a code such as `550 5.4.6` or `5.4.6` at its start, or a word anywhere."""
     if not entries:
         return False
     reply = " ".join(f"{answer.code} {answer.text}".lower().split())

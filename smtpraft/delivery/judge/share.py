@@ -1,8 +1,8 @@
 """Rule 3: a route has a trouble if five messages have failed, and their addresses are a third of all that were tried.
 
-Failures and deliveries are counted by the minute. The *window* is the newest minutes, until they cover five minutes and
-30 recipients, but at most 24 hours. So a busy route is judged quickly, and a quiet one by enough mail. No I/O; the
-caller passes the time.
+Failures and deliveries are counted by the minute. The *window* reaches back from now until it covers both five minutes
+and 30 recipients, but at most 24 hours. So a busy route is judged quickly, and a quiet route is judged on enough mail.
+No I/O; the caller passes the time.
 
 An attempt counts for the minute in which it began. At a server that is down, it counts for the minute in which its mail
 was accepted.
@@ -34,7 +34,7 @@ class Counts:
     failed_own: int = 0
     """The part of `failed` that users and trusted clients have sent."""
     messages: int = 0
-    """Only in the window: the different messages of the failures."""
+    """The number of distinct messages among the failures. It is set only for the window."""
     own_messages: int = 0
 
     @property
@@ -57,7 +57,7 @@ class FailedAddress:
 
     answer: RecipientResult
     message: str
-    """Its id. A failed lookup has the address instead."""
+    """The message's id. For a failed mailbox lookup, which has no message, the address."""
     began_ms: int
     is_own: bool
     seen_waiting_ms: int | None
@@ -70,7 +70,7 @@ class Share:
     def __init__(self) -> None:
         self._minutes: dict[int, Counts] = {}
         self.failures: dict[str, FailedAddress] = {}
-        """By address in lower case, the newest last. Invariant: each is counted in one of `_minutes`."""
+        """By address in lower case, the newest last. Invariant: each failure is counted in one of `_minutes`."""
         self._own_messages: Counter[str] = Counter()
         self._other_messages: Counter[str] = Counter()
         """Invariant: these two count the entries of `failures` by message, and have no zeros."""
@@ -100,7 +100,7 @@ class Share:
             failure.seen_waiting_ms = at_ms
 
     def erase_unseen(self, since_ms: int) -> None:
-        """Erase the deferred addresses for which no mail has waited since then: it was held, deleted or reassigned."""
+        """Erase the deferred addresses for which no mail has waited since `since_ms`: it was held, deleted or moved."""
         for address, failure in list(self.failures.items()):
             if failure.seen_waiting_ms is not None and failure.seen_waiting_ms < since_ms:
                 self._erase(address)

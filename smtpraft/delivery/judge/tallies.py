@@ -38,7 +38,7 @@ class Tally:
             self._add_reply((reply[:3], *plain_words(reply)), 1, reply)
 
     def commonest(self) -> tuple[int, str]:
-        """Return the commonest reply, after the number of its messages; (0, "") if there is none."""
+        """Return (the number of messages with the commonest reply, that reply), or (0, "") if there is no reply."""
         return max(self.replies.values(), key=lambda pair: pair[0], default=(0, ""))
 
     @classmethod
@@ -52,7 +52,10 @@ class Tally:
         return total
 
     def _add_reply(self, reason: Reason, count: int, reply: str) -> None:
-        """In a full table, a new reason takes over the smallest count. So a frequent one gets in, however late."""
+        """Count a reason. In a full table, a new reason replaces the rarest reason and inherits its count.
+
+        So a frequent reason gets into the table, however late it first appears (the Space-Saving algorithm).
+        """
         before, example = self.replies.get(reason, (0, reply))
         if not before and len(self.replies) >= REASONS_MAX:
             before, _ = self.replies.pop(min(self.replies, key=lambda each: self.replies[each][0]))

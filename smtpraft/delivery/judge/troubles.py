@@ -40,7 +40,7 @@ class RouteTrouble(NamedTuple):
     share: Counts
     """The window of rule 3 if that holds, and otherwise zeros."""
     only_sender: str
-    """A sender that has got words for the account, if the route takes the mail of others."""
+    """A sender whose mail was refused because of the account, if the route accepts the mail of other senders."""
 
 
 class HarmedMail(NamedTuple):
@@ -104,7 +104,8 @@ class RouteTroubles:
         now_ms = self._records.now_ms()
         share = record.share.window(now_ms)
         returned = max(record.returned, record.spent_returns, key=len)
-        # Dead domains are normal. So at `mx:`, unless rule 3 holds, stuck mail counts only if it is several, for long.
+        # Dead domains are normal. So at `mx:`, unless rule 3 holds, only several messages that are stuck for long
+        # count.
         stuck = waiting.stuck if share.is_failing or not route.mx else Group()
         urgent = waiting.stuck_own if self._records.is_relay(route) else stuck
         short_ago_ms, long_ago_ms = now_ms - STUCK_SHORT_MS, now_ms - STUCK_LONG_MS
@@ -135,13 +136,13 @@ class RouteTroubles:
         )
 
     def _quoted(self, route: Destination, answers: Sequence[RecipientResult]) -> RecipientResult:
-        """Return the commonest answer. The last one stays if it is alike, so that an alert keeps its labels."""
+        """Return the commonest answer, or the previous answer if it has the same reason: an alert keeps its labels."""
         answer, before = _commonest(answers), self._troubles.get(route)
         return before.answer if before is not None and _reason(before.answer) == _reason(answer) else answer
 
 
 def _unrouted(waiting: Waiting) -> RouteTrouble | None:
-    """Return a trouble from the first message on that was deferred for lack of a route."""
+    """Return a trouble if any message was deferred for lack of a route."""
     if not waiting.messages.replies:
         return None
     answer, is_critical = waiting.messages.replies[0], waiting.stuck_own.count > 0
@@ -149,7 +150,7 @@ def _unrouted(waiting: Waiting) -> RouteTrouble | None:
 
 
 def _harmed(harm: Harm, aged: Group, now_ms: int) -> HarmedMail:
-    """Return the mail of one route that counts for rule 5, from one message on: the nodes add theirs up."""
+    """Return the mail of one route that counts for rule 5. Even one message counts: the nodes' counts are added up."""
     harm.expire(now_ms)
     if not harm.is_notable(aged.count):
         return HarmedMail()

@@ -1,11 +1,12 @@
 """Rule 4: waiting mail is *stuck* if it was accepted after its route's last delivery, or has no result yet.
 
-Its age counts from the later of its acceptance and that delivery. The facts come from the stored queue, so a restart
-hides nothing. A *scan* reads all mail of this node, so one route's backlog can delay the news of another, but not hide
-it. Notifications, held mail, suspended destinations and mail that we hold back ourselves do not count.
+A stuck message's age counts from its acceptance or from that delivery, whichever is later. The facts come from the
+stored queue, so a restart hides nothing. A *scan* reads all mail of this node. So a backlog on one route can delay the
+report of a trouble on another route, but cannot hide that trouble. Notifications, held mail, suspended destinations and
+mail that we hold back ourselves do not count.
 
-A scan also tells rule 3 for which of its failed addresses mail still waits, finds the waiting mail of rule 5, and
-counts all mail that is not held by destination.
+A scan has three more tasks. It tells rule 3 which failed addresses still have mail waiting. It finds the waiting mail
+of rule 5. And it counts, for each destination, all mail that is not held.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Group:
 
     count: int = 0
     oldest_ms: list[int] = field(default_factory=list)
-    """Since when the `SEVERAL` oldest have waited, in order."""
+    """The times since which the `SEVERAL` oldest messages have waited, the oldest first."""
     replies: list[RecipientResult] = field(default_factory=list)
     _last: MessageId | None = None
 
@@ -65,16 +66,16 @@ class Group:
             self.replies.append(reply)
 
     def has(self, count: int, *, since_ms: int) -> bool:
-        """True if `count` messages, at most `SEVERAL`, have waited since then or longer."""
+        """True if `count` messages have waited since `since_ms` or longer. `count` is at most `SEVERAL`."""
         return self.count >= count and self.oldest_ms[count - 1] <= since_ms
 
 
 @dataclass(slots=True)
 class Waiting:
-    """What a scan has found on one route. Only `aged` has mail whose last reply is a 4xx with recipient words."""
+    """What a scan has found on one route. Mail that was deferred with recipient words counts only in `aged`."""
 
     delivered_ms: int
-    """The route's last delivery at that time."""
+    """The time of the route's last delivery, as the scan saw it."""
     messages: Group = field(default_factory=Group)
     stuck: Group = field(default_factory=Group)
     stuck_own: Group = field(default_factory=Group)
@@ -96,7 +97,7 @@ class WaitingMail:
         """The destinations for which the last scan has found the most messages, by name."""
 
     def on(self, route: Destination) -> Waiting:
-        """Return what the last scan has found, or the running one if it has found more."""
+        """Return what the last finished scan has found, or what the running scan has found if that is more."""
         delivered_ms = self._records.delivered_ms(route)
         results = [scan[route] for scan in (self._finished, self._running) if route in scan]
         if not results:

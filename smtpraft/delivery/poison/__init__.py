@@ -5,6 +5,6 @@ parsing a notification, or a converted or rewritten message, for DKIM signing (t
 does rewriting `From:` for `send_as`, if the header needs repair, or exceeds 4 KiB or 100 lines, or `From:` exceeds 256
 bytes. A step that fails is tried once more, in another child process. A frozen child holds no message.
 
-After two crashes of workers, the affected messages are sent one at a time, to find the culprit. After five crashes in a
-row it is held; after five kills from outside it is deferred.
+After two crashes of worker processes, the affected messages are sent one at a time, to find the message that causes
+them. That message is held after five crashes in a row. If the workers were killed from outside, it is only deferred.
 """

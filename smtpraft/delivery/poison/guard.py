@@ -9,14 +9,15 @@ sandbox fails, the message is held as poison until an operator releases it.
           └─ suspect ──▶ trial run ── passed ──▶ first in its queue again
                                    └─ failed ──▶ held
 
-Only a failed step holds a message, never the end of a node: so `kill -9` and a power cut hold nothing, and mail that
-passes costs no entry in the log.
+A message is held only if a step in the sandbox fails, never because a node has ended. So `kill -9` and a power cut
+cause no hold, and mail that passes its trial run costs no entry in the log.
 
-A message is also suspect after a worker process has ended while sending it. If it keeps passing the trial run and
-ending workers, it is held after `WORKERS_LOST_MAX` in a row: those processes also receive the node's mail.
+A message is also suspect after a worker process has ended while sending it. If the message keeps passing the trial run
+and crashing workers, it is held after `WORKERS_LOST_MAX` crashes in a row, because the same workers also receive the
+node's mail.
 
-A kill from outside, of a sandbox process or a worker, holds nothing: the kernel chooses those processes first when the
-machine is out of memory. The message is deferred instead, so it follows the retry schedule.
+If a sandbox process or a worker is killed from outside, no message is held: the kernel chooses those processes first
+when the machine is out of memory. The message is deferred instead, so it follows the retry schedule.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class PoisonGuard:
         level: Callable[[], int],
         network: Network | None,
     ) -> None:
-        """`resume` returns a job that has passed to the front of its queue.
+        """`resume` puts a job that has passed its trial run back at the front of its queue.
 
         `level` returns the cluster's level. Below `Feature.POISON` a message is only held, and not marked as poison.
         """
@@ -76,7 +77,7 @@ class PoisonGuard:
         self._places = asyncio.Semaphore(TRIAL_RUNS_MAX)
 
     def accepted(self, message: MessageId) -> None:
-        """Note that this process has accepted `message`. An earlier process cannot have written a later entry."""
+        """Note that this process has accepted `message`. No later entry of the log can be from an earlier process."""
         if self._first_own_index == INDEX_MAX:
             self._first_own_index = index_of(message)
 

@@ -52,7 +52,7 @@ def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:  
 
 
 def _rehearse_send_as(info: MessageInfo, content: Sequence[bytes]) -> None:
-    """It runs for every route: a message has one trial run, and its routes may change afterwards."""
+    """Run the code for `send_as` whatever the route: a message has one trial run, and its route may change later."""
     _REWRITER.loops(info, content, _SEND_AS)
     _REWRITER.envelope(info, content, _SEND_AS)
     with_author_if_quick(_SEND_AS, info.sender, content)

@@ -3,9 +3,9 @@
 A peer's query `PROBE` names a recipient, never a server. The node that probes finds the destination by its own routes,
 and connects by its own rules about source addresses, private addresses and TLS.
 
-A probe can take longer than a query may. So the answer is `PENDING` at first, and the result waits for the next query.
-
-A node without a free connection slot uses the next session that it opens there for mail.
+A probe can take longer than a query's timeout. So the first answer is `PENDING`, and the result is kept for a later
+query. A node that has no free connection slot at the site does not probe. It reports the next session that it opens
+there for mail.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ class Finding(enum.Enum):
     REACHED = "reached"
     UNREACHED = "unreached"
     RESTING = "resting"
-    """It has failed there itself a moment ago, and does not probe."""
+    """The node has itself just failed to reach the destination, and does not probe."""
     UNABLE = "unable"
-    """It has tried no connection, and takes no mail for the destination now."""
+    """The node has tried no connection, and accepts no mail for the destination now."""
     PENDING = "pending"
 
 
 class ProbeRequest(Struct, frozen=True):
-    """One recipient at the destination, and the sender, by which a route may go too."""
+    """One recipient at the destination, and the envelope sender, because a route may depend on the sender too."""
 
     recipient: str
     sender: str
@@ -89,7 +89,7 @@ class SessionProber:
         return None if must_wait or found.name in self._queues.suspended else found
 
     async def answer(self, destination: Destination) -> ProbeResult:
-        """Begin a probe for a peer, or return the result of the one that has begun."""
+        """Begin a probe for a peer, or return the result of the probe that an earlier query has begun."""
         if not self._can_deliver():
             return ProbeResult(Finding.UNABLE)
         task = self._asked.get(destination)
@@ -119,8 +119,9 @@ class SessionProber:
     async def probe(self, destination: Destination, timeout_s: float) -> RecipientResult | None:
         """Return None if a session can be opened within `timeout_s`, otherwise the failure.
 
-        While the probe waits for a slot, any other session at the same site counts. So at a busy site, probes neither
-        wait behind the mail nor take its slots. They then miss a fault of the domain's own TLS policy.
+        While the probe waits for a slot, any other session that opens at the same site counts as its success. So at a
+        busy site, probes neither wait behind the mail nor take its slots. The price is that such a probe misses a fault
+        in the domain's own TLS policy.
         """
         waits: list[SiteFull] = []
         servers = self._queues.servers(destination)  # not the queue's: a site keeps one waiter for each such object
@@ -153,7 +154,7 @@ class SessionProber:
                 finally:
                     is_free.cancel()
                 if is_free.cancelled():
-                    await asyncio.sleep(full.reached.result())  # the owner's patience goes by a peer's time
+                    await asyncio.sleep(full.reached.result())  # the owner sets its own probe's timeout by our time
                     return
                 continue
             if connection.site is not None:

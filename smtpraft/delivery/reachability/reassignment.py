@@ -12,10 +12,10 @@ Invariant: a message moves only while it has no attempt running or unrecorded, a
 
 Mail does not go round in circles: a node that has failed at a destination takes no mail for it for `REST_S`.
 
-This node's first probe must get a session within 2 s plus twice the peer's time. Each later one may last until the next
-is due, because a server may be slow for one address alone. Sessions that were open when the way was lost are ended
-after a minute of silence, unless they await the reply to a final dot. That wait lasts 10 minutes, because ending it
-sooner could deliver the message twice.
+This node's first probe must get a session within 2 s plus twice the time that the peer's probe took. Each later probe
+may last until the next probe is due, because a server may be slow for our address alone. Sessions that were open when
+the destination became unreachable are ended after a minute of silence, unless they await the reply to a final dot. That
+wait lasts 10 minutes, because ending it sooner could deliver the message twice.
 
 A message moves only if all its open recipients lack a way out, and is then due at once. Mail without a way out expires
 only after a peer has probed, or if no other node is able to.
@@ -55,12 +55,16 @@ ASK_PAUSES_S: Final = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 0.0)  # while no peer can
 REST_S: Final = 60.0
 PATIENCE_S: Final = 2.0  # this node's probe may take this long, plus twice what the peer's took
 CUT_S: Final = 2 * SMTP_PERIOD_S
-"""Sessions that were open when the way was lost would hold their mail for minutes. They end after this silence."""
+"""Sessions that were open when the destination became unreachable would hold their mail for minutes. They are ended
+after this much silence.
+"""
 ROUTE_ROUND_S: Final = 5.0
 DOMAIN_ROUND_S: Final = 30.0  # other people's servers are probed less often
 WATCHED_DOMAINS: Final = 4
 WATCHED_S: Final = 300.0
-"""A domain without mail is forgotten after one round, but a few stay this long, so that the operator sees them."""
+"""A stranded domain without mail is forgotten after one round. `WATCHED_DOMAINS` of them stay this long, so that the
+operator sees them.
+"""
 UNDECIDED_S: Final = 5.0  # how long the operator is not told of an outage that may be only this node's
 SWEEP_S: Final = 0.1
 MOVE_AGAIN_S: Final = 0.5
@@ -78,7 +82,7 @@ class Stranded(NamedTuple):
 
 @dataclass(slots=True)
 class _Way:
-    """What this node knows of the ways to one destination. Times are the loop's."""
+    """What this node knows about which nodes can reach one destination. Times are those of the event loop."""
 
     request: ProbeRequest
     outage: Outage | None = None
@@ -88,10 +92,10 @@ class _Way:
     watched_at: float | None = None
     """When the running `_watch` began."""
     is_hopeless: bool = False
-    """True if, in this outage, a peer has probed in vain or none was able to. Mail may then expire."""
+    """True if, in this outage, a peer's probe has failed too, or no peer could probe. Mail may then expire."""
     failures: Counter[NodeId] = field(default_factory=Counter)
     messages: dict[MessageId, MessageInfo] = field(default_factory=dict)
-    """Those that may have to move. The schedule may evict a message as soon as it is deferred."""
+    """The messages that may have to move. They are kept here because the schedule may evict a deferred message."""
 
 
 class Reassigner:
@@ -137,7 +141,7 @@ class Reassigner:
         return list(self._stranded.values())
 
     def is_own_fault(self, destination: Destination) -> bool:
-        """True if a peer reaches a destination that this node does not, or is just finding that out."""
+        """True if a peer reaches a destination that this node cannot reach, or if the probes have only just begun."""
         queue = self._schedule.queues.get(destination)
         way = None if queue is None else self._ways.get(queue)
         if way is None or way.watched_at is None:
@@ -201,7 +205,7 @@ class Reassigner:
         destination, transactions = queue.destination, queue.transactions
         round_s = DOMAIN_ROUND_S if destination.mx else ROUTE_ROUND_S
         if queue.connections:
-            await asyncio.sleep(PATIENCE_S)  # if they work, the server only wants no more of them
+            await asyncio.sleep(PATIENCE_S)  # if the open sessions work, the server only refuses further sessions
         while queue.transactions == transactions and (found := await self._find_helper(queue, way)) is not None:
             peer, took_s = found
             # A server may be slow for this node alone, as postscreen is for an unknown address. No mail waits for the
@@ -241,7 +245,10 @@ class Reassigner:
         return _now() - way.mail_at >= (WATCHED_S if is_watched else DOMAIN_ROUND_S)
 
     async def _find_helper(self, queue: DestinationQueue, way: _Way) -> tuple[NodeId, float] | None:
-        """Have one peer probe. Return it and the time that it took, or None if it gets no session or none can probe."""
+        """Have one peer probe the destination. Return that peer and the seconds that its probe took.
+
+        Return None if the peer gets no session either, or if no peer is able to probe.
+        """
         for pause_s in ASK_PAUSES_S:
             findings = set()
             for peer in sorted(self.others(), key=lambda peer: (way.failures[peer], peer != self._last_helper)):

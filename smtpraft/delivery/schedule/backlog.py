@@ -23,7 +23,7 @@ SPILLED_MAX: Final = 1_000_000
 """The limit on spilled numbers. Further messages count as unseen, and are scanned when there is room."""
 
 SENDERS_MAX: Final = 32
-"""The senders that have backlogs of their own at one destination. Further ones share that of the sender `OTHERS`."""
+"""The senders with backlogs of their own at one destination. Further senders share the backlog of `OTHERS`."""
 OTHERS: Final = "<others>"
 
 BacklogKey = tuple[DestinationQueue, Stream]
@@ -71,7 +71,7 @@ class Numbers:
         self._items = array("q")
         self._first = 0
         self.weight = 1
-        """The weight of the heaviest message that it has had; see `Item.weight`."""
+        """The weight of the heaviest message whose number has been in this queue; see `Item.weight`."""
 
     def __len__(self) -> int:
         return len(self._items) - self._first

@@ -1,29 +1,41 @@
 """Decides which messages fit into memory, and evicts others to make room. No I/O, no clock.
 
-A queue may hold millions of messages, and memory only some thousands. Any message may be dropped from memory, since the
-queue on disk has it. What must not be lost is the knowledge that it is there, so each message that is turned away or
-evicted is entered in `backlog`, in one of two ways:
+A queue may hold millions of messages, and memory only some thousands. A message is *evicted* when due mail needs its
+room: it is dropped from memory, and stays in the queue on disk. A message with a job in progress is never evicted.
 
-    a message that is due       is *spilled*: its number joins the backlog of its stream at its destinations
-    a message that is due later lies behind the *horizon*: one time, before which no such message is due
+What must not be lost is the knowledge that a message is on disk. So each message that is turned away or evicted is
+entered in `backlog`, and `paging` reads it back:
 
-`paging` reads both kinds back. Memory is counted in recipients (`memory.weight_of`), and fills in stages:
+    due now     It is *spilled*: its number (its id as an integer) joins a list at its destinations. There is one list
+                for each *stream*, which is one kind of mail of one sender (`streams`). The message comes back when one
+                of those destinations runs low on jobs of that stream. Such a read is a *refill*.
+    due later   Only one time is kept for all such messages, the *horizon*: none of them is due before it. The horizon
+                is moved earlier if necessary. The message comes back when the clock reaches the horizon.
 
-    up to 1/2 of `loaded_max`   every message is admitted
+A message's *weight* is about the number of its open recipients (`memory.weight_of`). What happens to a message that is
+not in memory yet depends on the total weight there:
+
+    at any weight               a message that is due after the horizon stays on disk
+    up to 1/2 of `loaded_max`   all other messages are admitted
     above 1/2                   a due message is spilled if older mail of its stream is spilled, to keep their order,
-                                or if its destinations have no session and enough jobs to open one
+                                or if its destinations have no session and already have enough jobs to open one
     above 3/4                   a message that is due later stays on disk: the last quarter is for due mail
     at `loaded_max`             a due message evicts others, in this order:
-                                1. waiting messages, the one that is due last first
+                                1. messages that wait for a retry, beginning with the message that is due last
                                 2. the newest due messages of the longest queues, which would be sent last anyway
 
-A message with a running attempt cannot be evicted, and a mailing to slow servers may fill the memory with those. So if
-the evictions free too little, a message is still admitted while its sender and route hold less than their share of
-three times `loaded_max` (`fairness`). Failing that, a light stream evicts the newest messages of its own sender's heavy
-stream (`streams`), so that a password reset passes a newsletter. Otherwise the message is spilled.
+A refill also makes room in this order, before it reads.
 
-An eviction sorts all waiting jobs or all destinations. So it frees room for hundreds of messages at once, and a pause
-follows. An evicted job stays in its destination's `Ready` and in the heap, which skip it: finding it would cost more.
+`loaded_max` is where evictions begin. The limit for all mail is three times as much, because a mailing to slow servers
+may fill the memory with running attempts, which cannot be evicted. If the evictions free too little, a message is still
+admitted while its sender and route hold less than their share of that limit (`fairness`). Failing that, a stream with
+little mail in memory evicts the newest messages of a large stream of the same sender, so that a password reset passes a
+newsletter. Otherwise the message is spilled.
+
+An eviction sorts all waiting jobs or all destinations, so it frees room for hundreds of messages at once. If the
+waiting messages gave all that room, or if too little could be freed, the next eviction waits for `EVICTION_PAUSE_MS`.
+An evicted job stays in its destination's `Ready` and in the heap of waiting jobs. Both skip the job when they reach it,
+which costs less than a search for it.
 """
 
 from __future__ import annotations
@@ -51,17 +63,17 @@ KEPT_SHARE: Final = 8
 LONGEST_QUEUES_SHARE: Final = 64
 """An eviction from the longest queues frees 1/64 of `loaded_max`. That takes some milliseconds, and so is rare."""
 SPILL_DESTINATIONS_MAX: Final = 8
-"""A message is spilled at this many of its destinations. The first one that wants the message loads it for all."""
+"""A message is spilled at this many of its destinations. A refill at any of them loads the message for all."""
 
 
 class Residence(enum.Enum):
-    """Where a message stays that is not in memory yet."""
+    """The result of `Capacity.admit`: a message fits into memory, or stays on disk."""
 
     FITS = enum.auto()
     DUE_ON_DISK = enum.auto()
     """It was spilled."""
     LATER_ON_DISK = enum.auto()
-    """It lies behind the horizon."""
+    """It is due after the horizon."""
 
 
 _FITS: Final = Residence.FITS  # a look-up in the enum is slow
@@ -84,7 +96,7 @@ class Capacity:
     def admit(
         self, info: MessageInfo, stream: Stream, weight: int, due_ms: int, now_ms: int, *, is_refill: bool
     ) -> Residence:
-        """Make room for a message, or enter it in the backlog. `is_refill` is True if it has just left its backlog."""
+        """Make room for a message, or enter it in the backlog. `is_refill` is True if a refill has read the message."""
         if due_ms > now_ms:
             return self._admit_later(info, weight, due_ms)
         if (self._memory.threshold.used + weight) * 2 <= self._loaded_max:
@@ -117,7 +129,11 @@ class Capacity:
         return memory.holdings.is_light(stream, weight) and self._evict_heavy(stream, weight, queues[0], now_ms)
 
     def _spill_queues(self, info: MessageInfo, now_ms: int) -> list[DestinationQueue]:
-        """Return `SPILL_DESTINATIONS_MAX` destinations that could soon take a message, or else all that it has."""
+        """Return the destinations at which a message is to be spilled.
+
+        These are `SPILL_DESTINATIONS_MAX` that could take the message soon. If there are fewer such destinations, all
+        destinations of the message are returned.
+        """
         soon: dict[DestinationQueue, None] = {}
         others: dict[DestinationQueue, None] = {}
         for recipient in info.open_recipients:
@@ -140,8 +156,8 @@ class Capacity:
     def make_room(self, weight: int, now_ms: int, refill_quota: int = 0) -> bool:
         """Evict messages until `weight` more fits, if that is possible now. Return whether it fits.
 
-        A refill passes `refill_quota`. It evicts due mail only from destinations that wait for a session, and leaves
-        each that many jobs.
+        A refill passes `refill_quota`. Due mail is then evicted only from destinations that wait for a session, and
+        each of them keeps that many jobs.
         """
         memory = self._memory
         if memory.loaded + weight <= self._loaded_max:
@@ -265,7 +281,8 @@ def _is_under_way(job: Job, length: int) -> bool:
 def _has_enough_to_connect(queue: DestinationQueue, stream: Stream) -> bool:
     """True if a destination without a session needs no further job of `stream`.
 
-    It waits for its turn to connect under the streams of its jobs, so the job of a further stream may help it.
+    A destination waits for its turn to connect once for each stream of its jobs. So the first job of another stream may
+    bring that turn sooner, and is still needed.
     """
     if queue.connections or len(queue.ready) < UNCONNECTED_READY_MAX:
         return False

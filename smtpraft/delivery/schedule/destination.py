@@ -75,7 +75,7 @@ class DestinationQueue:
     ) -> None:
         """The back-off between probes doubles from `probe_s_min()` up to `probe_s` seconds.
 
-        `servers` defaults to those that the route names. `couriers` counts those of all destinations.
+        `servers` defaults to the servers that the route names. `couriers` counts the couriers of all destinations.
         """
         self.destination = destination
         self.transport_name: str = destination.transport.value
@@ -97,9 +97,9 @@ class DestinationQueue:
         """The number of open sessions that got past EHLO."""
         self.large: LargeMail[Job] = LargeMail(_is_ready)
         self.site_connections_max: int | None = None
-        """For a domain: this node's limit at its site, as of the last session that was opened."""
+        """For a domain: this node's connection limit at the domain's `Site`, when the last session was opened."""
         self.fallbacks = 0
-        """The number of couriers that have left a working server, to offer one message to another."""
+        """The number of couriers that have left a working server, to offer one message to another server."""
         self.overdue_mark = 0
         """Until `ready.popped` reaches this, the jobs in `ready` have waited long enough to get new connections."""
         self._probe_s = probe_s = min(max(probe_s, PROBE_S_MIN), PROBE_S_MAX)
@@ -111,9 +111,9 @@ class DestinationQueue:
         self.suspended = False
         """True if an operator has suspended the destination, so that no attempt begins."""
         self.blocked: Callable[[], None] | None = None
-        """Set while the destination waits for a free connection at its `Site`. Call it when new streams have come."""
+        """Set while the destination waits for a slot at its `Site`. Call it when jobs of new streams are due."""
         self.has_reserved_slot = False
-        """True if its site keeps a connection free for it. It then goes before its senders' other destinations."""
+        """True if the `Site` has reserved a slot. The destination then goes before its senders' other destinations."""
         self.closes_idle = False
         """True if its idle connections are to close, because other destinations need their couriers."""
         self.messages_per_connection = 0
@@ -123,7 +123,7 @@ class DestinationQueue:
         self._turn_at: float | None = None
         self.strikes = 0
         self.transactions = 0
-        """How many have ended normally."""
+        """The number of transactions that have ended normally."""
         self._connections_max = connections_max
         self._crowded_at = 0
         self._crowded_until = 0.0
@@ -175,18 +175,25 @@ class DestinationQueue:
         return limit if self.site_connections_max is None else min(limit, self.site_connections_max)
 
     def use_pace(self, pace: Pace | None) -> None:
-        """Replace the destination's limits, and give up a turn that was reserved under the old ones."""
+        """Replace the destination's limits, and give up a start time that was reserved under the old limits."""
         self.pace, self._turn_at = pace, None
 
     def reserve_turn(self, now: float) -> float:
-        """Return when `pace` allows the next attempt. A later time is reserved, so queues that share it take turns."""
+        """Return when the rate limit allows the next attempt.
+
+        A time in the future is reserved for this destination, so that destinations with the same `pace` take turns.
+        """
         if self._turn_at is None and self.pace is not None and self.pace.next_at > now:
             self._turn_at = self.pace.next_at
             self.pace.began(now)
         return now if self._turn_at is None else self._turn_at
 
     def use_turn(self, now: float) -> None:
-        """Record that an attempt began. A reserved turn has been counted, unless the next one is due as well."""
+        """Record that an attempt began, and count it against the rate limit.
+
+        A reserved start time was counted when it was reserved. It counts again only if the attempt is so late that the
+        next start time has come too.
+        """
         self._turn_at = None
         if self.pace is not None and self.pace.next_at <= now:
             self.pace.began(now)
@@ -214,7 +221,7 @@ class DestinationQueue:
         return FailureEffect.DOWN
 
     def session_broke(self, answer: RecipientResult, now: float) -> FailureEffect:
-        """Record a broken session. Three in a row are an outage, and so is one that concerns the site."""
+        """Record a broken session. The destination goes down after three in a row, or if the scope is `SITE`."""
         self.strikes += 1
         if self.strikes < STRIKES_MAX and answer.scope is not FailureScope.SITE:
             return FailureEffect.STILL_UP
@@ -295,7 +302,7 @@ class Item:
         self.jobs: dict[DestinationQueue, Job] = {}
         self.sender_route: tuple[str, ...] = ()
         self.weight = 0
-        """What it adds to `Schedule.loaded`, in the share of `sender_route`."""
+        """The message's part of `Schedule.loaded`. It counts against the share of `sender_route`."""
         self.routing = routing
         """The number of the routing table by which the recipients are grouped into `jobs`."""
         self.gone = False
@@ -311,8 +318,9 @@ class Item:
 class Job:
     """The recipients of one message at one destination. A job has at most one running attempt.
 
-    *Fast* jobs are all that delivery has of a new message, from its commit to its results. Reading `item` or
-    `recipients` expands the message's jobs into ordinary ones in the same states, so only the fast path knows of them.
+    A new message may have only *fast* jobs and no `Item`, from its commit until its results (`fast_jobs`). Reading
+    `item` or `recipients` expands all jobs of the message into ordinary jobs in the same states. So only the fast path
+    needs to know of fast jobs.
     """
 
     __slots__ = (
@@ -346,9 +354,12 @@ class Job:
         self.epoch = 0
         self._recipients: tuple[Recipient, ...] = ()
         self.reported: dict[int, int] = {}
-        """The reported attempt number of each recipient, by ordinal. While BUSY: of the deliveries reported so far."""
+        """The attempt number that was reported for each recipient, by ordinal. While BUSY: only the deliveries so far.
+        """
         self.outcome: Reportable | None = None
-        """The last reported outcome, until the cluster answers. It may be applied, and the job retried, before that."""
+        """The last reported outcome, until the cluster answers. Before that answer, the outcome may already be applied,
+        and the job retried.
+        """
 
     @property
     def item(self) -> Item:

@@ -1,7 +1,7 @@
 """Keeps some connections of each destination free of large messages. No I/O.
 
-A slow server may take minutes for an attachment. If attachments had all connections, a note would wait that long. So a
-large job that finds its part of the connections busy is set aside, and the jobs behind it go on.
+A slow server may take minutes for an attachment. If attachments had all connections, a short message would wait that
+long. So a large job is set aside if the connections for large mail are busy, and the jobs behind it go on.
 
 A job that is set aside stays READY, so a stop, a reload or a deletion needs nothing from this module. Such jobs return
 to the front of the destination's queue one at a time, and their streams take turns.
@@ -24,7 +24,7 @@ _Job = TypeVar("_Job")
 
 
 class LargeMail(Generic[_Job]):
-    """The large attempts of one destination, and the jobs that wait for the end of one."""
+    """The large attempts of one destination, and the large jobs that wait until such an attempt ends."""
 
     def __init__(self, is_due: Callable[[_Job], bool]) -> None:
         """`is_due` is false for a job that was taken, deleted or moved after it was set aside."""
@@ -49,7 +49,7 @@ class LargeMail(Generic[_Job]):
             self._returned = None
 
     def next_job(self, connections_max: int) -> _Job | None:
-        """Return the job to put back now. None if there is no room, or the last one has not been taken yet."""
+        """Return the job to put back now. None if there is no room, or the previous job has not been taken yet."""
         if not self.has_room(connections_max) or (self._returned is not None and self._is_due(self._returned)):
             return None
         self._returned = None

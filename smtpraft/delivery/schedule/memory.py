@@ -33,7 +33,11 @@ class LoadedMessages:
         self.routing = 0
         """Counts the changes of `routes`; see `Item.routing`."""
         self.loaded_max = loaded_max
-        """The weight that one sender on one route may have in memory: a third of the limit for all."""
+        """The weight at which evictions begin.
+
+        It is also the most that one sender may hold on one route. The limit for all mail is three times as much, so
+        that other senders and routes still get their shares (`fairness`).
+        """
         self.items: dict[MessageId, Item] = {}
         """In the order in which they were loaded."""
         self.fast: dict[MessageId, list[Job]] = {}
@@ -42,7 +46,7 @@ class LoadedMessages:
         self.waiting = WaitingJobs()
         self.threshold = DynamicThreshold(3 * loaded_max)
         self.holdings = Holdings()
-        """The weight of each stream. Fast jobs count only for `mx:`, which saves relayed mail the time."""
+        """The weight of each stream. Fast jobs are counted only on `mx:` routes, to save CPU for relayed mail."""
 
     def __len__(self) -> int:
         return len(self.items) + len(self.fast)
@@ -86,7 +90,7 @@ class LoadedMessages:
 
 
 def drop_job(job: Job) -> None:
-    """Remove a job from its message. It may stay in its destination's `Ready` and in the heap, which skip it."""
+    """Remove a job from its message. The job may stay in `Ready` and in the heap of waiting jobs, which skip it."""
     job.state = _GONE
     del job.item.jobs[job.queue]
     job.queue.loaded -= 1

@@ -1,21 +1,25 @@
 """Decides what to read from the queue on disk next. No I/O, no clock: `loader` runs the reads.
 
-A message of this node that is not in memory comes back by one of three searches (`backlog` says which applies):
+A message of this node is not in memory if `capacity` has turned it away or evicted it, or if it has not been read since
+the start. `backlog` keeps track of such messages, and each comes back by one of three searches:
 
-    by number   A spilled message is due already. It is read when one of its destinations runs low on that stream's jobs
-                (`refills`). These *refills* go first, because a destination is waiting for them.
-    by time     A message behind the horizon is read when the horizon falls due. While at most 1/4 of memory is used,
-                the search begins `DUE_AHEAD_MS` earlier, and also loads what is due later.
-    by id       After a start, a takeover or a change of routes, nothing is known of the due messages. They are
-                *unseen*, and are scanned in the order of their ids.
+    by number   A spilled message is due already, and its number is in the list of its stream at its destinations. It
+                is read when one of those destinations runs low on jobs of that stream (`refills`). These *refills* go
+                first, because a destination is waiting for them. A refill may evict other messages to make room.
+    by time     Messages that are due later are read, earliest first, when the clock reaches the horizon. While at most
+                1/4 of `loaded_max` is used, the search begins `DUE_AHEAD_MS` earlier, and reads beyond what is due.
+    by id       Due messages whose numbers are not known are *unseen*, and the queue is scanned for them in the order
+                of its ids. That is needed after a start or a takeover, after a change of routes has made the lists
+                useless, and when the lists have reached `SPILLED_MAX`.
 
-The last two alternate, so that a long scan delays no retry. Each message that is found passes `capacity` like a new
-one, so a scan of a million messages loads some, and spills the others at eight bytes each.
+Searches by time and by id alternate, so that a long scan delays no retry. Each message that is found passes `capacity`
+like a new message. So a scan of a million messages loads some, and spills the others at eight bytes each.
 
 Only one read runs at a time, and the queue changes meanwhile. `ReadInProgress` keeps an old result from replacing a
 newer state.
 
-A search that brings nothing into memory is followed by a pause, or a full memory would keep the disk and the loop busy.
+While memory is full, a search may read messages only to leave them on disk again. So each kind of search has a pause
+before it is repeated in that case. Without the pauses, a full memory would keep the disk and the event loop busy.
 """
 
 from __future__ import annotations
@@ -37,9 +41,9 @@ REFILL_WEIGHT: Final = 2 * EVICT_AT_ONCE
 REFILL_SHARE: Final = 32
 """A refill waits until 1/32 of `loaded_max` is free, so that a full memory is refilled in batches."""
 REFILL_PAUSE_MS: Final = EVICTION_PAUSE_MS
-"""After a refill that gained nothing. No room can be made sooner."""
+"""The pause after a refill that has added nothing to memory. No room can be made sooner."""
 TIME_PAUSE_MS: Final = 250
-"""Between searches by time while memory is short. A retry may be late by this much."""
+"""The pause between searches by time while memory is short. A retry may be late by this much."""
 SCAN_PAUSE_FACTOR: Final = 10
 """A page of the scan by id that loaded nothing is followed by a pause ten times as long as its read."""
 DUE_AHEAD_MS: Final = 15_000
@@ -50,7 +54,7 @@ class ReadInProgress:
     """What has happened since the running read of the queue began.
 
     Invariant: a message in the read's result is loaded only if it is not in `changed`, and the read is not obsolete.
-    The schedule then knows of no newer state of it.
+    So a read never replaces a newer state of a message with an older state.
     """
 
     __slots__ = ("changed", "growth", "is_obsolete")
@@ -206,7 +210,7 @@ class Paging:
         return max(self._loaded_max - self._memory.loaded, self._memory.threshold.room(sender_route))
 
     def _weight_in(self, key: BacklogKey) -> int:
-        """Return the room that a refill needs for one message of a backlog. Loading a heavier one evicts more."""
+        """Return the room that a refill needs for one message of a backlog. A heavier message evicts more later."""
         return min(self._backlog.weight(key), EVICT_AT_ONCE, max(1, self._loaded_max // 4))
 
     def _end_refill(self, search: ByNumber, infos: Sequence[MessageInfo], now_ms: int) -> None:

@@ -12,7 +12,7 @@ from smtpraft.delivery.fairness import NOTIFICATIONS
 from smtpraft.delivery.streams import NO_WORD, Stream, place_of
 
 BOUNCE_EVERY: Final = 10  # while other mail waits, one job in this many is a bounce
-SENDERS_NAMED: Final = 4  # a destination waits for its turn as each of this many senders
+SENDERS_NAMED: Final = 4  # a destination waits for its turn to connect under the names of at most this many senders
 
 
 class DueJob(Protocol):
@@ -64,7 +64,10 @@ class Ready(Generic[_J]):
         return sum(map(len, words.values())) if word is None else len(words.get(place_of(word, words), ()))
 
     def streams(self) -> list[Stream]:
-        """Return the streams of the senders that have come last. One at least, unless the queue is empty."""
+        """Return the streams under which the destination waits for its turn to connect.
+
+        These are the streams of the last `SENDERS_NAMED` senders. The list is empty only if the queue is empty.
+        """
         senders = itertools.islice(reversed(self._senders), SENDERS_NAMED)
         streams = [(sender, word) for sender in senders for word in self._senders[sender]]
         if self._bounces:
@@ -74,7 +77,7 @@ class Ready(Generic[_J]):
         return streams
 
     def would_name(self, stream: Stream) -> bool:
-        """True if a job of `stream` would add to the streams as which the destination waits for its turn."""
+        """True if a job of `stream` would add a stream to the result of `streams`."""
         sender, word = stream
         if self.count(sender):
             return not self.count(sender, word)
@@ -151,7 +154,7 @@ class Ready(Generic[_J]):
         return job
 
     def newest(self, count: int) -> list[_J]:
-        """Remove and return `count` jobs: each from the sender with the most, and from its longest stream's end."""
+        """Remove and return `count` jobs. Each is the newest in the longest stream of the sender with the most jobs."""
         groups = [[self._bounces], *[list(words.values()) for words in self._senders.values()], [self._resumed]]
         longest = [(-sum(map(len, group)), place) for place, group in enumerate(groups)]
         heapq.heapify(longest)

@@ -1,7 +1,8 @@
 """Says which backlogs want to be read from disk, and how many messages each may load. No I/O, no clock.
 
-A *backlog* is the spilled mail of one stream at one destination. It asks for a *refill* when its destination has few of
-its jobs left in memory. Senders take turns for refills, so a newsletter's ten thousand backlogs delay no other sender.
+A *backlog* is the spilled mail of one stream at one destination. A backlog asks for a *refill*, a read from disk, when
+the destination has few jobs of that stream left in memory. Senders take turns for refills, so a newsletter's ten
+thousand backlogs delay no other sender.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ class RefillRequests:
     def quota(self) -> int:
         """The due messages that one sender may have in memory at one destination.
 
-        All senders with a backlog fill at most half of the memory, so silent servers cannot hold it for minutes.
+        Together, the quotas of all senders with a backlog come to at most half of `loaded_max`. So mail for silent
+        servers cannot hold all the memory for minutes.
         """
         return max(1, min(QUOTA_MAX, self._loaded_max // (2 * self._backlog.sender_count + 1)))
 

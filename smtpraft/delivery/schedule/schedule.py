@@ -10,8 +10,9 @@ The schedule never changes a message. A courier's result goes into the log, and 
 any other. Until then the job is *in progress*. If the cluster rejects the result, for example because the message has a
 new owner, the message is *stale* and is read again. So a crash loses nothing that the next owner needs.
 
-Not all messages fit. `capacity` decides whether a message is admitted, and evicts others for it. `paging` decides when
-a message that stays on disk is read back. Neither calls this module, and neither touches a job that is in progress.
+Not all messages fit into memory. `capacity` decides whether a message is admitted, and *evicts* others to make room:
+they are dropped from memory, and stay on disk. `paging` decides when a message on disk is read back. Neither calls this
+module, and neither touches a job that is in progress.
 
 Invariant: a reported job is not taken again until the replicated state shows its result, or the cluster has rejected
 that result. So a slow report never causes a duplicate.
@@ -19,8 +20,8 @@ that result. So a slow report never causes a duplicate.
 Invariant: after a change of routes, a message is regrouped only while none of its jobs is in progress, and no attempt
 begins before that. So a recipient is never in an attempt at its old destination and in one at its new destination.
 
-Invariant: a fast job (`fast_jobs`) is expanded before anything but its delivery changes its message or its route. The
-jobs of one message are expanded together.
+Invariant: a fast job, which is a job without an `Item` (`fast_jobs`), is expanded into an ordinary job before anything
+but its delivery changes its message or its route. The jobs of one message are expanded together.
 
 Invariant: no attempt begins for a message in `leaving`. So moving a message to another node causes no duplicate.
 
@@ -53,7 +54,7 @@ ATTEMPT_RECIPIENTS_MAX: Final = 500
 REGROUP_AT_ONCE: Final = 250
 """The recipients that one step moves to new destinations. Looking up their routes takes about a millisecond."""
 NOT_FOUND_RETRY_MS: Final = 10_000
-"""The wait of a message that is in the queue although its text was not found. Without it, the attempt would spin."""
+"""The retry delay of a message that is in the queue although its text was not found. It prevents a busy loop."""
 
 # A look-up in an enum is slow.
 _IDLE: Final = JobState.IDLE
@@ -146,7 +147,8 @@ class Schedule:
     def load_committed(self, infos: Iterable[MessageInfo], now_ms: int) -> None:
         """Load messages that are committed, and may not be applied yet.
 
-        A concurrent read does not see them. If they are dropped for that reason, `change` loads them again.
+        A concurrent read of the queue does not find them yet. If they are dropped for that reason, `change` loads them
+        again.
         """
         for info in infos:
             if self.read.changed is not None:
@@ -332,7 +334,7 @@ class Schedule:
         return True
 
     def _regroup(self, item: Item, now_ms: int) -> bool:
-        """Drop the jobs of an item that does not fit the routes. Return False if it must wait for one in progress."""
+        """Drop the jobs of an item that does not fit the routes. Return False while one of its jobs is in progress."""
         if self._fits_routes(item):
             return True
         for job in list(item.jobs.values()):
@@ -418,7 +420,7 @@ class Schedule:
             self._arrange(job.item, now_ms)
 
     def resume(self, job: Job, now_ms: int) -> None:
-        """Give back a job whose attempt has not begun. It keeps its turn."""
+        """Give back a job whose attempt has not begun. The job has had its turn, so it goes before the others."""
         if self._make_ready_again(job, now_ms):
             job.queue.ready.resume(job)
 
@@ -462,14 +464,14 @@ class Schedule:
     def reported_part(self, job: Job, outcome: Outcome) -> None:
         """Record that some results are being reported while the attempt goes on.
 
-        Outcomes are applied in order, so the attempt's last one stands for all.
+        Outcomes are applied in order. So when the attempt's last outcome is applied, all earlier outcomes are too.
         """
         assert job.state is _BUSY
         job.reported |= {result.ordinal: result.attempt for result in outcome.results}
         job.outcome = outcome
 
     def end_after_parts(self, job: Job, now_ms: int) -> bool:
-        """Take back a job that has no result beyond its parts. Return whether the message must be read again."""
+        """Take back a job whose only results went by `reported_part`. Return True if its message must be read again."""
         assert job.state is _BUSY
         job.recipients = ()
         if job.outcome is None:  # answered, but the message may not show it yet
@@ -629,7 +631,8 @@ class Schedule:
 def _sharing_recipients(info: MessageInfo, before: MessageInfo) -> MessageInfo:
     """Return `info` with the objects of `before` for its unchanged recipients.
 
-    Each running attempt keeps the state with which it began, so a list would otherwise be in memory many times.
+    Each running attempt keeps the state with which it began. Without sharing, the recipients of a mailing list would be
+    in memory many times.
     """
     pairs = zip(info.recipients, before.recipients, strict=True)
     return replace(info, recipients=tuple([old if old is new or old == new else new for new, old in pairs]))

@@ -1,6 +1,7 @@
 """The jobs in memory that are due later, in a heap by due time. No I/O, no clock.
 
-A job is never searched for in the heap. When it gets another state or time, its entry stays and is *stale*.
+A job is never searched for in the heap. When a job gets another state or due time, its old entry stays in the heap.
+Such an entry is *stale*, and is skipped.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 
 from smtpraft.delivery.schedule.destination import Job, JobState
 
-STALE_MAX: Final = 1000  # beyond two for each recipient in memory; a flush makes all entries stale at once
+STALE_MAX: Final = 1000  # entries beyond two for each recipient in memory; a flush makes all entries stale
 PROMOTE_AT_ONCE: Final = 500  # so that a newsletter's retry does not delay a heartbeat
 
 _WAITING: Final = JobState.WAITING  # a look-up in the enum is slow
@@ -54,7 +55,7 @@ class WaitingJobs:
                 yield entry[2]
 
     def in_any_order(self) -> Iterator[Job]:
-        """Yield the jobs. One whose time has changed may come twice."""
+        """Yield the jobs. A job whose due time has changed may be yielded twice."""
         return (job for _, _, job in self._heap if job.state is _WAITING)
 
     def by_due_time(self) -> list[Job]:

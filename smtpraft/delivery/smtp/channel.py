@@ -302,7 +302,9 @@ class ReplyParser:
         """A cache of single-line replies: a server sends the same ones for each MAIL, RCPT and DATA."""
         self._group_data = b""
         self._group: list[Reply] = []
-        """The last single-line replies that came in one piece, `_group_data`, as those to an envelope do."""
+        """The last group of single-line replies that came in one read, as the replies to an envelope do. `_group_data`
+        holds their bytes.
+        """
 
     @property
     def is_empty(self) -> bool:

@@ -126,9 +126,10 @@ class SmtpConnection(OutgoingSession):
         return await self.send_form(transaction, form, stage, unsent)
 
     async def _send_unchanged(self, transaction: OutgoingMail) -> list[RecipientResult]:
-        """Offer a mail store a message with long lines or a UTF-8 header as it is. If it refuses, ask for a new try.
+        """Offer a mail store the unconverted form of a message with long lines or a UTF-8 header.
 
-        One recipient goes first, because some stores refuse such a message with a single reply for all recipients.
+        If the store refuses that form, the answers are `NOT_NOW`, so that the caller sends the converted form. One
+        recipient goes first, because some stores refuse such a message with a single reply for all recipients.
         """
         text = transaction.text
         if text.taken_unchanged:
@@ -150,7 +151,7 @@ class SmtpConnection(OutgoingSession):
     async def send_form(
         self, transaction: OutgoingMail, form: Form, stage: Stage = Stage.NEW, unsent: bytes = b""
     ) -> list[RecipientResult]:
-        """Like `send`, with the form that it has chosen. `transaction.text` is not used."""
+        """Like `send`, with the form that `send` has chosen. `transaction.text` is not used."""
         if stage is Stage.NEW:
             self.messages += 1
         self.transmitted = stage is Stage.DOT
@@ -199,8 +200,8 @@ class SmtpConnection(OutgoingSession):
     def _unless_for_tls(self, answer: RecipientResult) -> RecipientResult:
         """Handle a refusal in a session that is in plain text because TLS failed.
 
-        Unless it is about an address or a mailbox, the next session tries TLS again. If it asks for TLS, it is made
-        temporary: servers do so with 530, but also with 451, 550 or 554.
+        Unless the refusal is about an address or a mailbox, the next session tries TLS again. A refusal that asks for
+        TLS is made temporary. Servers ask for TLS with 530, but also with 451, 550 or 554.
         """
         is_about_address = answer.code != TLS_FIRST and answer.status[1:4] in (".1.", ".2.")
         if (
@@ -238,8 +239,9 @@ class SmtpConnection(OutgoingSession):
     def _settle_without_text(self, plan: EnvelopePlan, data: Reply) -> None:
         """Record the answers of a transaction whose DATA got `data` in place of 354.
 
-        After a stray reply, each command reads the reply to the one before it. Only a 354 in its place proves that
-        there was none. Without that proof, a recipient may have read the refusal of another.
+        After a stray reply, each command is matched with the reply to the previous command. Only a 354 in reply to DATA
+        proves that there was no stray reply. Without that proof, a recipient may have been given the refusal of another
+        recipient.
         """
         answer = answer_of(data, DATA)
         is_out_of_step = data.is_positive or any(reply.is_intermediate for reply in self.replies)
@@ -422,9 +424,10 @@ class SmtpConnection(OutgoingSession):
 
 
 def _unless_shifted(answers: Sequence[RecipientResult], surplus: Sequence[Reply]) -> list[RecipientResult]:
-    """Return the answers of a mail store that has sent `surplus` behind its last reply to a final dot.
+    """Return the answers of a mail store that has sent more replies to a final dot than there are recipients.
 
-    Any reply but the first may be a stray one. An answer stands only if each reply that may be the recipient's agrees.
+    `surplus` are the extra replies. Any reply but the first may be the stray one, so a recipient's true reply may come
+    later. An answer is kept only if all replies that could belong to its recipient have the same verdict.
     """
     verdicts = [answer.verdict for answer in answers] + [answer_of(reply, END_OF_DATA).verdict for reply in surplus]
     unknown = deferred("4.5.0", "protocol error, more replies to the message than recipients", END_OF_DATA)

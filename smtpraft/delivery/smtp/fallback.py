@@ -21,7 +21,7 @@ SERVERS_MAX: Final = 2  # per attempt, unless sessions break; as Postfix: smtp_m
 
 
 class ServerFailure(NamedTuple):
-    """A server's answer for a recipient that another server might take."""
+    """A server's failure for a recipient that another server might accept."""
 
     server: Server
     recipient: Recipient
@@ -32,7 +32,8 @@ class ServerFallback:
     """One attempt's way through a destination's servers (RFC 5321 §5.1).
 
     All recipients are offered to one server. Those that it defers are then offered to the next: that is a fallback.
-    A backup MX may be a leftover that refuses everything, so what it refuses falls back to the preferred servers.
+    A backup MX may be an outdated server that refuses everything. So the recipients that a backup MX refuses are
+    offered to the preferred servers.
     Each recipient is in exactly one of `pending`, `answered` and `postponed`.
     """
 
@@ -41,7 +42,7 @@ class ServerFallback:
         self.pending = pending
         self.answered = answered
         self.postponed: list[tuple[Recipient, RecipientResult]] = []
-        """The recipients that the current server has not taken, and another one might."""
+        """The recipients that the current server has not accepted, and that another server might accept."""
         self.asked: set[Server] = set()
         """The servers that the attempt has left behind. Not empty during a fallback."""
         self.first: ServerFailure | None = None
@@ -51,7 +52,7 @@ class ServerFallback:
         self.taken_at: set[Server] = set()
         """The servers that have taken the message for a recipient."""
         self.unanswered: RecipientResult | None = None
-        """Set if a final dot got no reply. That server may have the message, so no other gets it now (RFC 1047)."""
+        """Set if a final dot got no reply. The server may have the message, so no other is tried now (RFC 1047)."""
         self._earlier: dict[int, RecipientResult] = {}
         self._preferred: Collection[Server] = ()
         self._refused_by_backup: dict[int, RecipientResult] = {}
@@ -112,7 +113,8 @@ class ServerFallback:
             self.first = self.first or ServerFailure(server, recipient, answer)
             self.postponed.append((recipient, answer))
         elif self._preferred and not self.asked:
-            # We may be here only because of an earlier message: its failure is remembered, or its connection reused.
+            # We may be at a backup MX only because of an earlier message: a failure of the preferred server is
+            # remembered, or that message's connection is reused.
             self._refused_by_backup[recipient.ordinal] = answer
             self.postponed.append((recipient, as_deferral(answer)))
         else:
@@ -124,7 +126,10 @@ class ServerFallback:
         return bool(self._refused_by_backup) and not self.asked and self.unanswered is None
 
     def arrive(self, server: Server | None) -> None:
-        """Record the server that a fallback has reached, if any. A backup's refusals stand unless it is preferred."""
+        """Record the server that a fallback has reached, if any.
+
+        The refusals of a backup MX become final, unless `server` is one of the preferred servers.
+        """
         refused = self._refused_by_backup
         if refused and server not in self._preferred:
             self.answered += [(each, refused[each.ordinal]) for each in self.pending if each.ordinal in refused]
@@ -158,7 +163,7 @@ class ServerFallback:
         self.postponed.clear()
 
     def end(self) -> None:
-        """Give each recipient that a server has postponed its last answer. Only those never offered stay pending."""
+        """Give each postponed recipient its last answer. Only recipients that were never offered stay pending."""
         self.answered += self.postponed
         self.postponed.clear()
         if self.asked:
@@ -167,7 +172,7 @@ class ServerFallback:
 
 
 def _breakdown(answers: Sequence[RecipientResult], *, is_usable: bool) -> RecipientResult | None:
-    """Return the answer that ended a transaction, if it is one that a server gives when it cannot work at all."""
+    """Return the answer that ended a transaction, if that answer shows that the server cannot work at all."""
     if not is_usable or answers[-1].code == 421:
         broke = all(answer.code in (0, 421) and answer.verdict is DeliveryStatus.DEFERRED for answer in answers)
     else:  # RFC 3463 §3.4, §3.5: the mail system or its network

@@ -1,10 +1,10 @@
-"""The pending recipient lookups of one destination. No client and no sender can use up their places or connections.
+"""Queues the recipient lookups of one destination, so that no client and no sender can use up its limits.
 
-Clients take turns, and so do the senders of one client. A batch has the addresses of one client and sender, because
-its answers come together. Of each limit, two sixths are reserves:
+Clients take turns, and so do the senders of one client. A batch has only the addresses of one client and sender,
+because all answers of a batch arrive together.
 
-    a client that has a part of it already       leaves one reserve free
-    a sender that has a part of it already       leaves one reserve free
+There are two limits: on pending lookups (*places*), and on connections. Two sixths of each limit are reserves. A
+request must leave one sixth free if its client already holds a part of the limit, and another sixth if its sender does.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class LookupQueue:
         self._pending: dict[str, _Lookup] = {}
         self._taken: set[str] = set()
         self._lines: dict[str, dict[str, dict[str, None]]] = {}
-        """The addresses that are not taken, by client and sender, in the order of their turns. No line is empty."""
+        """The addresses that are not taken, by client and sender, in round-robin order. No value is empty."""
         self._places = _Usage()
         self._connections = _Usage()
 

@@ -1,4 +1,4 @@
-"""Delivery's side of `protocols.mail.routemark`: the marks of the fixed routes, and which of those lead back to us."""
+"""Detects fixed routes that lead back to this cluster, by the marks of `protocols.mail.routemark`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.protocols.mail.routemark import LEADS_BACK, LEADS_BACK_STATUS, route_mark
 
 LOOPED: Final = deferred(LEADS_BACK_STATUS, LEADS_BACK, "route check")
-CONFIRM_S: Final = 10.0  # a new session that shows no loop within this time ends the report of one
+CONFIRM_S: Final = 10.0  # a loop is no longer reported if a new session shows none within this time
 
 
 def mark_of(cluster_id: bytes, destination: Destination | None) -> str:

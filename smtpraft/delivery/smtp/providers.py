@@ -1,6 +1,6 @@
 """The hosts of the large mail providers, and the statuses and words that servers are known to reply with.
 
-No list is complete. The judge goes by what becomes of the mail; these tables only make it quicker.
+No list is complete. The judge decides by what happens to the mail, and these tables only let it decide sooner.
 """
 
 from __future__ import annotations

@@ -11,10 +11,10 @@
 `From:` has the address in all of them (`content.author`). A short, well-formed header is rewritten on the event loop,
 and any other in the sandbox.
 
-The null sender is what stops a bounce of a bounce (RFC 5321 §6.1), and a server may ignore NOTIFY=NEVER. So mail from
-<> to the address does not leave (`delivery.loops`), and two more rules end the loops. A copy of such mail keeps <>, be
-it a rule's, a filter's or a mail store's. And a notification about a report keeps <>: the report may be that of a
-server which sends as one address too.
+The null sender is what normally prevents a bounce of a bounce (RFC 5321 §6.1), and a server may ignore NOTIFY=NEVER. So
+mail from <> to the `send_as` address does not leave (`delivery.loops`). Two more rules prevent loops. First, a copy of
+such mail keeps the sender <>, whether a rule, a filter or a mail store has made the copy. Second, a notification about
+a report keeps the sender <>, because the report may come from a server that also sends all mail as one address.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from smtpraft.spool.types import DsnRequest, MessageInfo
 STEP: Final = "send_as"
 HEADER_TOO_LONG: Final = failed("5.6.0", "the header is too long to put the route's send_as address into it", STEP)
 
-# Within these limits, the dearest header takes about half a millisecond.
+# Within these limits, the slowest header takes about half a millisecond.
 ON_LOOP_HEADER_BYTES_MAX: Final = 4096
 ON_LOOP_HEADER_LINES_MAX: Final = 100
 ON_LOOP_AUTHOR_BYTES_MAX: Final = 256
@@ -126,7 +126,8 @@ class SenderRewriter:
     def _signs(self, info: MessageInfo, content: Sequence[bytes], address: str) -> bool:
         """True if the message is entitled to a signature for `address`, and there is a key.
 
-        A mail store is a trusted client, also for what it redirects. Its fields are above the author's.
+        A mail store is a trusted client even when it redirects a stranger's mail. Such mail is recognised by the header
+        fields that the store puts above the author's fields, and is not signed.
         """
         if self._signer is None or not self._signer.has_key(split(address)[1]):
             return False
@@ -136,7 +137,7 @@ class SenderRewriter:
 
 
 def with_author_if_quick(address: str, sender: str, content: Sequence[bytes]) -> tuple[bytes, list[bytes]] | None:
-    """Return the mark of `with_author` and the whole rewritten message; None if that is no work for the event loop."""
+    """Return the mark of `with_author` and the whole rewritten message. None if the header needs the sandbox."""
     first = content[0] if content else b""
     head, empty_line, _ = first[:ON_LOOP_HEADER_BYTES_MAX].partition(b"\r\n\r\n")
     head += empty_line
@@ -150,7 +151,7 @@ def with_author_if_quick(address: str, sender: str, content: Sequence[bytes]) ->
 
 
 def _was_sent_to(address: str, info: MessageInfo, content: Sequence[bytes]) -> bool:
-    """True if mail from <> has come for `address`. After a mail store's redirect, only its header shows that."""
+    """True if mail from <> was sent to `address`. After a mail store's redirect, only the header shows that."""
     recipients = (each.address for each in info.recipients)
     return bool(returned_mail("", recipients, info.dsn, address)) or HeaderMarks(content).is_to(address)
 

@@ -363,8 +363,9 @@ class Timeouts:
 
     @property
     def dot_s(self) -> float:
-        """The timeout from the final dot to its reply: 10 minutes by default. A shorter one causes duplicates (RFC
-        1047).
+        """The timeout from the final dot to its reply: 10 minutes by default.
+
+        A shorter timeout causes duplicates (RFC 1047).
         """
         return self.command_s * 2
 

@@ -1,16 +1,18 @@
 """Limits the connections to remote mail servers per site. A site is the set of MX hosts that domains have in common.
 
-Without this, five hundred small domains at one provider would open hundreds of connections to it. A site's limit starts
-at 5, grows by one with each successful session up to 20, and halves when a session is refused. The limit is
-cluster-wide, so each node gets a share.
+Without this limit, five hundred small domains at one provider would open hundreds of connections to that provider. A
+site's limit starts at 5, grows by one with each successful session up to 20, and halves when a session is refused. The
+limit is cluster-wide, so each node gets a share. Each connection takes one *slot* of the limit.
 
 Domains with different MX names may still share a server. A server has no limit until it refuses a session while it
-serves another of ours. Then it is full and not down, and its limit is the number of connections that it has. That
-limit grows slowly. A server that shuts down seems full at first. So once it refuses a session while it serves none of
-ours, its limit grows by one with each successful session, until it is full again.
+serves another session of ours. The server then counts as full and not as down, and its limit is the number of
+connections that we have to it. That limit grows slowly. A server that is shutting down also seems full at first. So
+once a server refuses a session while it serves none of ours, its limit grows by one with each successful session, until
+it is full again.
 
-A destination that finds its site or its server full waits, and is called back when one of its streams has the turn.
-If a whole site stays silent, those that wait share that failure, rather than each waiting for the same timeouts.
+A destination that finds its site or its server full waits, and is called back when one of its streams has the turn. A
+stream keeps busy connections for a time slice of `TURN_S`, and then gives way to a stream that waits. If a whole site
+stays silent, all waiting destinations get that failure, so that they need not each wait for the same timeouts.
 """
 
 from __future__ import annotations
@@ -36,12 +38,12 @@ T = TypeVar("T")
 CONNECTIONS_INITIAL: Final = 5
 CONNECTIONS_MAX: Final = 20
 RESERVED_S: Final = 5.0  # how long a slot is reserved for a destination that was called back
-TURN_S: Final = 0.5  # how long busy or reserved connections may keep all slots from another stream
+TURN_S: Final = 0.5  # the time slice: how long busy or reserved connections may keep all slots from another stream
 LATE_MAX: Final = 100  # destinations of a site that have missed a reserved slot, and keep their place once
 SESSIONS_PER_RAISE: Final = 10  # a full server is offered one more connection after this many sessions
 OPENING_WAIT_S: Final = 5.0  # how long a refused destination waits to see whether a server accepts older connections
 OPENING_WATCHED: Final = 3
-_NO_STREAM: Final = ("", NO_WORD)  # of a waiter that names none; it ends nobody's turn
+_NO_STREAM: Final = ("", NO_WORD)  # for a waiter that names no stream; it ends no other stream's time slice
 _BEFORE_TLS: Final = frozenset({"connect", "EHLO", "HELO"})  # later steps may depend on the domain's TLS policy
 
 
@@ -57,7 +59,7 @@ class SiteFull(SmtpRaftError):
 
     @property
     def is_doubtful(self) -> bool:
-        """True if the site may only seem full, as it does when this node has lost its way there."""
+        """True if the site may only seem full, because this node can no longer reach it and its sessions are dead."""
         return self.site.is_doubtful
 
     def wait(self, call: Callable[[], bool]) -> None:
@@ -78,13 +80,14 @@ class Site:
         self._turn_ends_at = 0.0
         self._last_stream = _NO_STREAM
         self._reserved: dict[Hashable, float] = {}
-        self._late: dict[Hashable, None] = {}  # those that have missed their slot once
+        self._late: dict[Hashable, None] = {}  # the destinations that have missed their reserved slot once
         self._silence: tuple[float, RecipientResult] | None = None  # the failure, and until when it is shared
         self._next_session: asyncio.Future[float] | None = None
         self.is_doubtful = False
         """True if a connection got no SMTP reply at all, and none has succeeded since."""
         self.on_wanted: dict[SiteSlots, Callable[[], None]] = {}
-        """For each open connection, what wakes it if it is idle. It then finds that `is_wanted`."""
+        """For each open connection, a callback that wakes its courier if that is idle, so that it checks `is_wanted`.
+        """
         self.connections = 0
         self.opened = 0
         """The number of sessions that were opened so far."""
@@ -124,16 +127,17 @@ class Site:
         self.connections += 1
 
     def is_turn_over(self, is_served: Callable[[str, str], object]) -> bool:
-        """True if a busy connection should close for a stream that waits, and that it does not serve."""
+        """True if a busy connection should close: the time slice is over, and a stream that it does not serve waits."""
         if not self._waiting or asyncio.get_running_loop().time() < self._turn_ends_at:
             return False
         return not all(is_served(sender, word) for sender, word in self._fair_queue.streams() if sender)
 
     def wait(self, who: Hashable, call: Callable[[], bool], streams: Sequence[Stream] = ()) -> None:
-        """Call `call` when a slot is free for `who`, which has mail of `streams`. It returns True to take the slot.
+        """Call `call` when a slot is free for the destination `who`, which has mail of `streams`.
 
-        The slot is then reserved until `enter`, or for `RESERVED_S`. A destination that comes later than that, because
-        delivery was paused, is its streams' next, but not twice in a row.
+        If `call` returns True, the slot is reserved until `enter`, or for `RESERVED_S`. A destination may miss its
+        reservation, for example because delivery was paused. It then waits at the front of its streams, but not twice
+        in a row.
         """
         if not self._waiting:
             self._turn_ends_at = asyncio.get_running_loop().time() + TURN_S
@@ -155,7 +159,7 @@ class Site:
         return self._next_session
 
     def fail_waiting(self, answer: RecipientResult) -> None:
-        """Call back all that wait, and give them `answer` in the place of a slot."""
+        """Call back all waiting destinations. For `RESERVED_S`, `enter` then fails with `answer`."""
         waiting, self._waiting = self._waiting, {}
         self._fair_queue.clear()
         if waiting:
@@ -164,7 +168,7 @@ class Site:
             call()
 
     def doubt(self) -> None:
-        """Set `is_doubtful`. Those that wait are called back, so that they learn of it."""
+        """Set `is_doubtful`, and call back all waiting destinations, so that they see the flag when they try again."""
         if not self.is_doubtful:
             self.is_doubtful = True
             waiting, self._waiting = self._waiting, {}
@@ -211,7 +215,7 @@ class Site:
                 self._reserved.pop(who, None)
 
     def _expire_if_wanted(self, who: Hashable, until: float, stream: Stream) -> None:
-        """End a reservation early for another stream. Its own may have no courier left."""
+        """End a reservation early if another stream waits. The stream that holds it may have no courier to use it."""
         if any(other != stream and other[0] for other in self._fair_queue.streams()):
             self._expire(who, until)
         elif self._reserved.get(who) == until:
@@ -238,7 +242,7 @@ class ServerLoad(Site):
         self._limit = math.inf
         self._sessions_per_raise = 1
         self.opening: dict[asyncio.Future[None], None] = {}
-        """One future for each session that is being opened, the oldest first. It is done when that has ended."""
+        """One future for each session that is being opened, the oldest first. It is done when the opening has ended."""
 
     @property
     def limit(self) -> int:
@@ -350,7 +354,7 @@ class SiteSlots:
         """Record that no server gave a session. Call it after `leave`.
 
         Raises:
-            SiteFull: one of them was only full, so the destination is not down.
+            SiteFull: one of the servers was only full, so the destination is not down.
         """
         self.site.refused()
         # A full server refuses at once, before the connections that it has accepted are past EHLO.

@@ -6,8 +6,8 @@
     LMTP                                     the kernel's choice
     HTTPS for an MTA-STS policy              as for `mx:`; the kernel's choice while the machine lacks the address
 
-No mail leaves while the machine lacks a configured address, as with Postfix's `smtp_bind_address_enforce`: from another
-address it would fail SPF, and bounce. It waits, or moves to another node.
+No mail leaves while the machine lacks a configured address, as with Postfix's `smtp_bind_address_enforce`: mail from
+another address would fail SPF, and bounce. The mail waits, or moves to another node.
 
 While the address is missing, mail is deferred with 4.3.5, and `config check` fails. A connection to loopback does use a
 configured loopback address.

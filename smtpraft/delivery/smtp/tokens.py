@@ -36,7 +36,7 @@ LIFE_S_DEFAULT: Final = 600  # if the endpoint does not say
 LIFE_S_MAX: Final = 86_400
 PAUSE_MS: Final = 1000  # between renewals, so that the addresses of one relay share one
 EARLY_PAUSE_MS: Final = 5000  # the same, while the token is still valid
-WAIT_S: Final = 4 * TIMEOUT_S  # another node may have its turn first
+WAIT_S: Final = 4 * TIMEOUT_S  # another node may be renewing the shared token first
 CLOSE_S: Final = 3.0
 
 Share = Callable[[bytes, Callable[[bytes], Awaitable[bytes]]], Awaitable[bytes]]
@@ -60,12 +60,12 @@ class _Tokens(Struct, frozen=True):
 class _Account:
     tokens: _Tokens | None = None
     refused: _Tokens | None = None
-    """The last that the relay has refused."""
+    """The last tokens that the relay has refused."""
     failure: RecipientResult | None = None
     renewal: asyncio.Task[None] | None = None
     tried_at_ms: int = -EARLY_PAUSE_MS
     pause_ms: int = 0
-    """What the endpoint has asked for at `tried_at_ms`."""
+    """The pause that the endpoint asked for at `tried_at_ms`."""
 
 
 class AccessTokens:
@@ -79,11 +79,11 @@ class AccessTokens:
         self._tasks = Tasks(log, vital=False)
 
     def around(self, open_session: OpenSession) -> OpenSession:
-        """Return `open_session` for logins with `oauth`."""
+        """Wrap `open_session`, so that a login with `oauth` first gets an access token."""
         return partial(self._open, open_session)
 
     async def close(self) -> None:
-        """End the renewals. They get a moment first: the endpoint may have replaced the refresh token already."""
+        """End the renewals. They get `CLOSE_S` to finish: the endpoint may have replaced the refresh token already."""
         if self._tasks.running:
             await asyncio.wait(list(self._tasks.running), timeout=CLOSE_S)
         await self._tasks.close()
@@ -147,7 +147,7 @@ class AccessTokens:
         async def renewed(stored: bytes) -> bytes:
             tokens = msgpack.decode(stored, type=_Tokens) if stored else None
             if tokens and tokens != refused and tokens.scope == client.scope and self._now_ms() < tokens.renew_at_ms:
-                return stored  # another node's; a further renewal might revoke it
+                return stored  # another node has renewed the token; a further renewal might revoke it
             return msgpack.encode(await self._request(client, secret, tokens.refresh if tokens else first))
 
         if self._share is None:

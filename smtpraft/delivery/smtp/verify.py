@@ -3,7 +3,7 @@
     MAIL FROM:<>  RCPT TO:<…>…  RSET
 
 A destination has one connection, and gets more only while lookups wait: Exchange delays each refusal by five seconds.
-`lookup_queue` decides whose turn it is.
+`lookup_queue` decides which lookups go next.
 
 If a server is down, silent or answers 4yz, the route's next server is asked. Only an explicit refusal means "missing".
 """
@@ -43,7 +43,7 @@ LOGIN_REFUSED_S: Final = 60.0  # the same after a refused login: providers lock 
 WAITING_MAX: Final = 15_000
 CONNECTIONS_MAX: Final = 12  # with the 8 of delivery, the 20 that Exchange allows one client
 GROW_S: Final = 0.1  # while lookups wait, another connection is opened this often
-CROWDED_S: Final = 60.0  # how long a server that has refused a further connection is not asked for one
+CROWDED_S: Final = 60.0  # after a server has refused an additional connection, none is opened for this long
 LMTP_SILENCE_S: Final = 1.0  # a mail store that has not greeted by then is not waited for, if there is another
 LMTP_BATCH_MAX: Final = 100  # RFC 5321 §4.5.3.1.8: every server takes that many RCPT commands
 SMTP_ANSWER_S: Final = 30.0  # a mail server may delay its greeting, and its refusals, by several seconds
@@ -145,7 +145,7 @@ class Mailboxes:
     ) -> None:
         """Ask whether mail of `requester` needs SMTPUTF8 for all `addresses`, and their LMTP servers do not offer it.
 
-        A server that cannot be asked counts as it was last seen. `answered` is called as by `ask`.
+        For a server that cannot be asked, its last known extensions count. `answered` is called as by `ask`.
         """
         sender = requester.sender
         is_sender_utf8 = downgraded(sender) is None
@@ -182,7 +182,10 @@ class Mailboxes:
         return server
 
     def _connections_max(self, destination: Destination) -> int:
-        """Return how many connections lookups may add to those of delivery: one, if the operator has limited those."""
+        """Return how many connections the lookups may open besides those of delivery.
+
+        That is only one if the operator has limited delivery's connections.
+        """
         if self._settings.connections_per_route < DeliverySettings().connections_per_route:
             return 1
         limits = Limits([each for each in self._settings.limits if each.connections], lambda: 1)
@@ -239,7 +242,7 @@ class _Server:
         self.lacks_smtputf8 = False
         """True if the server that greeted last did not offer SMTPUTF8."""
         self.pause_s = 0.0
-        """How long it was left alone after its last failure."""
+        """How long the destination was not asked after its last failure."""
         self._rules = _rules(destination.transport)
         self._servers = servers_of(
             destination, SourceAddresses(settings.source_address), self._rules.silence_s, open_session
@@ -287,7 +290,7 @@ class _Server:
             self._dispatching = self._loop.call_soon(self._dispatch)
 
     def _dispatch(self) -> None:
-        """Give a batch to each idle session. If lookups are left, prepare to open another."""
+        """Give a batch to each idle session. If lookups are left, prepare to open another session."""
         self._dispatching = None
         if not self._sessions:
             self._start_batch(_Session())

@@ -1,7 +1,8 @@
 """Ends the sessions with a server that is frozen or cut off, so that their mail can go to the route's next server.
 
-Such sessions would hold all of a destination's connections for up to ten minutes. A slow server must keep them,
-though: it may have a message already, and the retry would be a duplicate (RFC 1047). So all of these must hold:
+Such sessions would hold all of a destination's connections for up to ten minutes. But the sessions with a server that
+is only slow must go on: that server may have a message already, and the retry would be a duplicate (RFC 1047). So the
+sessions are ended only if all of these hold:
 
     1. a transaction is open, and none of the server's sessions has moved on to another for a whole period
     2. a new connection to the server gets no reply for another period, and the sessions still have not moved

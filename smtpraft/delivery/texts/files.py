@@ -1,7 +1,7 @@
-"""Keeps a changed text, such as a converted one, while it is sent: in a file without a name in the data directory.
+"""Keeps a changed text, such as a converted message, in an unnamed file in the data directory while it is sent.
 
-The file is never synced, and goes with its descriptor, so a crash leaves nothing to clean up. Each piece has a checksum
-in memory, because the kernel may write the file out and read it back.
+The file is never synced, and disappears when its descriptor is closed, so a crash leaves nothing to clean up. Each
+piece has a checksum in memory, because the kernel may write the file out and read it back.
 
 Delivery is what frees a full disk, so it must not need the disk. If there is no room for a file, the text stays in
 memory, within a smaller limit. If that is used up too, the attempt is deferred. Both limits are shared by the rule of
@@ -47,7 +47,7 @@ class TextFiles:
     """The changed texts of one node."""
 
     def __init__(self, directory: str, free_bytes_min: int) -> None:
-        """No file leaves less than `free_bytes_min` on the disk, so that files never make the node refuse mail."""
+        """A file is written only if `free_bytes_min` stay free, so that these files never make the node refuse mail."""
         self._directory = directory
         self._free_bytes_min = free_bytes_min
         self._on_disk = DynamicThreshold(FILES_BYTES_MAX)

@@ -1,8 +1,8 @@
-"""A limit on memory for work that waits for no other server, so that the memory is soon free again.
+"""Limits the memory for whole texts. It is only for work that waits for no server, so the memory is soon free again.
 
-It is shared by the rule of `fairness`. A text gets room as long as its sender and its route have any left, so the last
-text may exceed the limit, and no text is too large for it. A text of half the limit makes the others of its sender or
-its route wait until it is done.
+The limit is shared by the rule of `fairness`. A text is admitted as long as its sender and its route have any room
+left. So the last text may exceed the limit, and no text is too large to be admitted. A text of half the limit makes the
+other texts of its sender or its route wait until it is done.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import Final
 from smtpraft.delivery.fairness import DynamicThreshold, FairQueue, SenderRoute
 
 WHOLE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The limit for whole texts in conversions, trial runs and `send_as`: once for large texts, and once for the others.
-Maildirs have it once more, because their disk may hang.
+"""The limit for whole texts in conversions, trial runs and `send_as`. Large texts and other texts each have a limit of
+this size. Maildir deliveries have a third, because their disk may hang.
 """
-UNCOUNTED_BYTES_MAX: Final = 32 * 1024  # so little never waits: the number of couriers bounds it
+UNCOUNTED_BYTES_MAX: Final = 32 * 1024  # such a small text never waits: the number of couriers bounds their total
 
 
 class MemoryLimit:
@@ -37,7 +37,8 @@ class MemoryLimit:
     async def room(self, sender_route: SenderRoute, size_bytes: int, *, line: str = "") -> AsyncIterator[None]:
         """Wait for room, and hold it during the block. Never ask the same limit for more meanwhile: that deadlocks.
 
-        Requests of one `sender_route` keep their order within each `line`, and its lines take turns.
+        Requests with the same `sender_route` and `line` keep their order. Requests with different values of `line` take
+        turns.
         """
         if size_bytes <= UNCOUNTED_BYTES_MAX:
             yield

@@ -51,8 +51,9 @@ class ClientLayer(TlsLayer):
     ) -> None:
         """Take over `transport` from its protocol, and do the handshake.
 
-        With `turns`, the ClientHello is made on the loop. The server's only share in that is the ticket of a resumed
-        session, which is hashed and has 64 KiB at most. Its key share and certificates are always handled in `threads`.
+        With `turns`, a budget of event loop time, the ClientHello is made on the loop. The only part of that work that
+        the server controls is the ticket of a resumed session, which is hashed and has 64 KiB at most. The server's key
+        share and certificates are always handled in `threads`.
 
         Raises:
             ssl.SSLError: the handshake failed, or the server's certificate was rejected.
@@ -113,7 +114,7 @@ class ClientLayer(TlsLayer):
         self._flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Notify the session, and drop the reference to it: it keeps this layer, and a cycle would not be freed."""
+        """Notify the session, and drop the reference to it. The session refers to this layer, which makes a cycle."""
         super().connection_lost(exc)
         self._session = asyncio.Protocol()
 

@@ -33,7 +33,7 @@ class _Entry(NamedTuple):
 
 
 class SessionCache:
-    """The latest session with each server. When it is full, the least recently used one is dropped."""
+    """The latest session with each server. A full cache drops the least recently used session."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -67,7 +67,7 @@ class SessionCache:
             self._store(peer, requirements, resumable, min(KEPT_S, layer.valid_for_s))
 
     def failed(self, peer: str, requirements: TlsRequirements) -> None:
-        """Record that a connection failed after a session was offered. None is offered there for `KEPT_S`."""
+        """Record that a connection failed after a session was offered. `peer` is offered no session for `KEPT_S`."""
         self._store(peer, requirements, None, KEPT_S)
 
     def _store(self, peer: str, requirements: TlsRequirements, resumable: Resumable | None, kept_s: float) -> None:

@@ -216,7 +216,7 @@ class _RouteTable:
 
 
 def _patterns(domain: str) -> list[str]:
-    """Return each `domain` of a route that matches all that this one does."""
+    """Return the values of a route's `domain` that cover all of `domain`: itself, each `.parent`, and `*`."""
     return [domain, *(domain[place:] for place, character in enumerate(domain) if character == "."), "*"]
 
 
