@@ -69,7 +69,10 @@ class Request(BaseHTTPRequestHandler):
 
 
 def main(port: str, database: str, user: str, password_file: str) -> None:
-    password = Path(password_file).read_text("utf-8-sig").rstrip("\r\n")
+    try:
+        password = Path(password_file).read_text("utf-8-sig").rstrip("\r\n")
+    except OSError as error:
+        sys.exit(f"cannot read {password_file}: {error.strerror}")
     if not password:
         sys.exit(f"{password_file} has no password")
     Receiver(int(port), database, f"{user}:{password}".encode()).serve_forever()

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Generator
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from aiohttp import web
 
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.routes import AccessRole, Handlers, get
+from smtpraft.runtime.disk_thread import DiskThread
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +27,7 @@ class CopyHandlers(Handlers):
 
     def __init__(self, open_archive: OpenArchive) -> None:
         self._open_archive = open_archive
-        self._reader = ThreadPoolExecutor(1, "copies-export")  # a disk that hangs holds up no other work
+        self._reader = DiskThread("copies-export")  # a disk that hangs holds up no other work
 
     @get("/v1/copies/export", AccessRole.MACHINE, answers={200: {_TAR: bytes}}, errors=(409,), timeout_s=None)
     async def export_copies(self, request: web.Request) -> web.StreamResponse:
@@ -52,8 +51,8 @@ class CopyHandlers(Handlers):
         except ConnectionError:
             log.info("the export of the copies was not read to its end")
         finally:
-            self._reader.submit(blocks.close)
+            self._reader.run(blocks.close)
         return response
 
     async def _next(self, blocks: Generator[bytes, None, None]) -> bytes:
-        return await asyncio.get_running_loop().run_in_executor(self._reader, next, blocks, b"")
+        return await self._reader.run(next, blocks, b"")

@@ -54,6 +54,8 @@ def _target(arguments: Namespace) -> Path | None:
         if sys.stdout is None or sys.stdout.isatty() or arguments.write_out == "json":
             raise CommandError(Exit.USAGE, "`-` writes the archive itself to stdout: redirect it, without -w json")
         return None
+    if os.path.isdir(arguments.file):
+        raise CommandError(Exit.USAGE, f"{arguments.file} is a directory: name a new file, such as mx1.tar")
     if os.path.lexists(arguments.file):
         advice = "name a new file. An earlier export may have copies that have expired since"
         raise CommandError(Exit.FAILED, f"{arguments.file} exists already: {advice}")

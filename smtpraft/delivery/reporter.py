@@ -215,7 +215,7 @@ class Reporter:
         taken = [recipient.address for recipient, answer in answered if answer.verdict is DeliveryStatus.DELIVERED]
         if taken:
             self._records.delivered(destination, info.sender, taken, seconds, lambda: info)
-            if self._copies is not None and self._copies.are_wanted(destination):
+            if self._copies is not None and (self._copies.are_wanted(destination) or self._copies.has_text(job)):
                 self._copies.delivered(job, taken, content)
         if not self._source.settings.routes and destination.transport is RouteKind.MAILDIR:
             for address in taken:

@@ -180,7 +180,7 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
         raise ConfigError(f"route to {url!r}: {error}") from None
     if parts.query or parts.fragment or parts.username or parts.password:
         raise ConfigError(f"route to {url!r}: no user, password, query or fragment belongs there")
-    if login is not None and parts.scheme not in ("smtp", "smtps", *HTTP_PORTS):
+    if login is not None and parts.scheme in ("lmtp", "lmtp+unix", "maildir", "discard", "mx"):
         password = "password_secret" if login.secret else "password_file"
         raise ConfigError(
             f"route to {url!r}: user and {password} belong to smtp://, smtps://, http:// and https:// only"
@@ -616,13 +616,13 @@ class Routes:
     def relays(self) -> frozenset[Destination]:
         """The SMTP servers that pass mail on."""
         servers = frozenset(to for to in self.destinations if to.transport is RouteKind.SMTP and not to.mx)
-        return servers - self.smtp_stores
+        return servers - (self.smtp_stores - self.smart_hosts)
 
     @cached_property
     def smtp_stores(self) -> frozenset[Destination]:
-        """The SMTP servers that are mail stores: each has a route of its own for a local domain."""
-        found = (self._find(domain, ()) for domain in self._local)
-        return frozenset(to for to in found if to is not None and to.transport is RouteKind.SMTP) - self.smart_hosts
+        """The SMTP servers that have a route of their own for a local domain. Some may be `smart_hosts` too."""
+        found = filter(None, (self._find(domain, ()) for domain in self._local))
+        return frozenset(to for to in found if to.transport is RouteKind.SMTP and not self.is_default(to))
 
     def has_domain_of(self, address: str) -> bool:
         """True if `address` is in a local domain."""

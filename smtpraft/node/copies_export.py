@@ -55,7 +55,7 @@ class CopiesExport:
             if not names and not keep_ms:
                 raise ApiError(409, _OFF)
             oldest_ms = names[0].first_ms if names else now_ms
-            deleted_before_ms = oldest_ms if state.usage.is_short_of_room else min(oldest_ms, now_ms - keep_ms)
+            deleted_before_ms = min(now_ms, max(state.usage.deleted.before_ms, min(oldest_ms, now_ms - keep_ms)))
             head = ArchiveHead(
                 node=self.node.id,
                 members=members,

@@ -27,6 +27,7 @@ from .mounts import MIB, Mounts
 
 pytestmark = [pytest.mark.nodes, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
+SHORT_LOG: Final = {"CLUSTER__MAX_LOG_ENTRIES": "80", "CLUSTER__SNAPSHOT_THRESHOLD": "10"}
 SMALL_DISK_BYTES: Final = 96 * MIB
 SMALL: Final = {
     "CLUSTER__SEGMENT_BYTES": str(2 * MIB),
@@ -87,8 +88,7 @@ async def start(stage: Stage) -> None:
 @pytest.mark.parametrize("workers", [0, 1], indirect=True, ids="workers={}".format)
 async def test_each_delivery_has_its_copy_also_after_it_has_waited(directory: Path) -> None:
     """The log is short, so the mail that waits is read from the database, which drops a text with its message."""
-    short_log = {"CLUSTER__MAX_LOG_ENTRIES": "80", "CLUSTER__SNAPSHOT_THRESHOLD": "10"}
-    async with staged(directory, short_log) as (stage, store):
+    async with staged(directory, SHORT_LOG) as (stage, store):
         await start(stage)
         nodes = stage.cluster.nodes
 
@@ -121,6 +121,22 @@ async def test_each_delivery_has_its_copy_also_after_it_has_waited(directory: Pa
         status = await run(nodes[0], "status")
         assert re.search(r"Mailbox copies reach back: node-1 \d+ \w+ \(\d+ MB\), node-2 .*, node-3 ", status.stderr)
         assert "no mailbox copy" not in status.stderr
+
+
+@pytest.mark.slow
+async def test_a_backlog_of_large_mail_is_copied_while_it_rushes_to_the_store(directory: Path) -> None:
+    async with staged(directory, SHORT_LOG) as (stage, store):
+        await start(stage)
+        node = stage.cluster.nodes[0]
+        await node.api("/v1/destinations/suspend", {"destination": store.url})
+        sizes = (*[6_000_000] * 16, *[1000] * 150, *[1_200_000] * 20)
+        for size_bytes in sizes:
+            await node.send("bob@example.net", "ann@example.org", text_of(size_bytes))
+        await node.api("/v1/destinations/resume", {"destination": store.url})
+        await store.wait_received(len(sizes), 60)
+        await stage.settle()
+        await stage.cluster.stop()  # writes what waits
+        assert copied(node) == taken(store)
 
 
 @pytest.mark.slow

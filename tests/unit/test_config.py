@@ -163,6 +163,7 @@ def test_a_missing_file_is_reported() -> None:
         ('[smtp]\npostmaster = "postmaster"\n', "write a whole address"),
         ('[smtp]\nlocal_domains = ["*"]\n', "'*' is not a domain"),
         ('[smtp]\nunlimited_users = ["news"]\n', "write a whole address"),
+        ("[delivery]\nmailbox_copies_s = 777601\n", "must be 0 to 777600 (9d)"),
         ("[smtp]\ngreylist_s = 86400\n", "must be 0 to 3600"),
     ],
 )

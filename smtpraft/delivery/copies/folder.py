@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -32,11 +32,14 @@ SHARED_FILE_MS_MAX: Final = 10 * 60_000  # by this much a copy may outlive its t
 SHARED_FILES_MIN: Final = 10  # in the copies' space and in their time, so that deleting one file takes few of them
 FREE_INODES_MIN: Final = 2 * INODES_MIN
 MISSING_FILE: Final = "missing.json"
+DELETED_FILE: Final = "deleted.json"
 NO_ROOM: Final = "the disk has too little free space"
 
 _DRAFT: Final = "draft-"
 _OLD_FILE: Final = os.O_WRONLY | os.O_APPEND
 _NEW_FILE: Final = _OLD_FILE | os.O_CREAT | os.O_EXCL
+
+_T = TypeVar("_T")
 
 
 class MissingCopies(msgspec.Struct, frozen=True):
@@ -53,6 +56,15 @@ class MissingCopies(msgspec.Struct, frozen=True):
     """The last few messages."""
 
 
+class DeletedCopies(msgspec.Struct, frozen=True):
+    """What is known of the copies that were deleted. Times are cluster time."""
+
+    before_ms: int = 0
+    """No copy that was made after this time has been deleted."""
+    early_until_ms: int = 0
+    """Until this time, some of the deleted copies should still be there: they went to make room."""
+
+
 class ShortCopy(NamedTuple):
     """The two records of a copy for the shared file."""
 
@@ -66,8 +78,7 @@ class FolderUsage(NamedTuple):
 
     size_bytes: int = 0
     oldest: CopyFileName | None = None
-    is_short_of_room: bool = False
-    """True if copies were deleted for room whose time is not over yet."""
+    deleted: DeletedCopies = DeletedCopies()
 
 
 @dataclass(slots=True)
@@ -108,7 +119,7 @@ class CopyFolder:
         self._draft_numbers = itertools.count()
         self._shared: _SharedFile | None = None
         self._newest_ms = 0
-        self._short_until_ms = 0
+        self._deleted = self._saved_deleted = DeletedCopies()
 
     def upkeep(self, now_ms: int) -> FolderUsage:
         """Delete the files that have expired, and those for which there is no room any more."""
@@ -116,11 +127,14 @@ class CopyFolder:
             self._is_listed = False
         self._list()
         while self._names and self._names[0].expires_ms <= now_ms:
-            self._delete_oldest()
-        if not self._names:
-            return FolderUsage()
-        self._make_room(0)
-        return FolderUsage(self._files_bytes, self._names[0] if self._names else None, now_ms < self._short_until_ms)
+            self._delete_oldest(is_early=False)
+        if self._names:
+            self._make_room(0)
+        if self._deleted != self._saved_deleted:
+            with contextlib.suppress(OSError):  # the next upkeep tries again
+                self._save(DELETED_FILE, self._deleted)
+                self._saved_deleted = self._deleted
+        return FolderUsage(self._files_bytes, self._names[0] if self._names else None, self._deleted)
 
     def append(self, copies: Sequence[ShortCopy], now_ms: int, keep_ms: int) -> None:
         """Write `copies` to the shared file."""
@@ -155,11 +169,12 @@ class CopyFolder:
         draft.fd = os.open(draft.path, _NEW_FILE, 0o600)
         _write(draft.fd, BEGINNING + text_head(draft.message, draft.text_bytes))
 
-    def extend_draft(self, draft: CopyDraft, part: bytes) -> None:
-        """Write the next part of the text."""
+    def extend_draft(self, draft: CopyDraft, *parts: bytes) -> None:
+        """Write the next parts of the text."""
         assert draft.fd is not None
-        draft.checksum = zlib.crc32(part, draft.checksum)
-        _write(draft.fd, part)
+        for part in parts:
+            draft.checksum = zlib.crc32(part, draft.checksum)
+            _write(draft.fd, part)
 
     def publish_draft(self, draft: CopyDraft, deliveries: bytes, now_ms: int, keep_ms: int) -> None:
         """Add the records `deliveries` to a draft that has its whole text. The first call gives the file its name."""
@@ -192,27 +207,34 @@ class CopyFolder:
 
     def load_missing(self) -> MissingCopies | None:
         """Return what `save_missing` has stored, if it can be read. Raises nothing."""
-        try:
-            return msgspec.json.decode((self._path / MISSING_FILE).read_bytes(), type=MissingCopies)
-        except (OSError, ValueError):
-            return None
+        return self._load(MISSING_FILE, MissingCopies)
 
     def save_missing(self, missing: MissingCopies | None) -> None:
         """Store `missing` for the next start, or delete the file."""
-        path = self._path / MISSING_FILE
         if missing is None:
-            path.unlink(missing_ok=True)
-            return
+            (self._path / MISSING_FILE).unlink(missing_ok=True)
+        else:
+            self._save(MISSING_FILE, missing)
+
+    def _load(self, name: str, kind: type[_T]) -> _T | None:
+        try:
+            return msgspec.json.decode((self._path / name).read_bytes(), type=kind)
+        except (OSError, ValueError):
+            return None
+
+    def _save(self, name: str, value: msgspec.Struct) -> None:
         self._path.mkdir(mode=0o700, exist_ok=True)
-        new = path.with_suffix(".new")
-        new.write_bytes(msgspec.json.encode(missing))
-        new.replace(path)
+        new = self._path / f"{name}.new"
+        new.write_bytes(msgspec.json.encode(value))
+        new.replace(self._path / name)
 
     def _list(self) -> None:
         """Read the folder unless it is known, and delete the drafts that a crash has left."""
         if self._is_listed:
             return
         self._shared = None
+        if self._deleted == DeletedCopies():
+            self._deleted = self._saved_deleted = self._load(DELETED_FILE, DeletedCopies) or DeletedCopies()
         self._sizes = {name: self._file(name).stat().st_size for name in file_names(self._path)}
         self._names = sorted(self._sizes)
         self._files_bytes = sum(self._sizes.values())
@@ -238,8 +260,7 @@ class CopyFolder:
         if new_bytes and (wanted_bytes > room_bytes or files_max < 1):
             raise OSError(errno.ENOSPC, NO_ROOM)
         while self._names and (self._files_bytes + wanted_bytes > room_bytes or len(self._names) > files_max):
-            self._short_until_ms = self._names[0].expires_ms
-            self._delete_oldest()
+            self._delete_oldest(is_early=True)
         return room_bytes
 
     def _needed_bytes(self) -> int:
@@ -266,9 +287,14 @@ class CopyFolder:
         self._sizes[name] += size_bytes
         self._files_bytes += size_bytes
 
-    def _delete_oldest(self) -> None:
+    def _delete_oldest(self, *, is_early: bool) -> None:
         self._file(self._names[0]).unlink(missing_ok=True)
         name = heapq.heappop(self._names)
+        last_ms = name.first_ms + SHARED_FILE_MS_MAX  # no copy in the file is younger, nor younger than the next file
+        if self._names and self._names[0].first_ms > name.first_ms:
+            last_ms = min(last_ms, self._names[0].first_ms)
+        early_until_ms = max(self._deleted.early_until_ms, name.expires_ms if is_early else 0)
+        self._deleted = DeletedCopies(max(self._deleted.before_ms, last_ms), early_until_ms)
         self._files_bytes -= self._sizes.pop(name)
         if self._shared is not None and self._shared.name == name:
             self._shared = None

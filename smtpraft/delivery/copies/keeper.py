@@ -1,7 +1,8 @@
 """Takes a copy of each delivery to a mail store, and has it written on a thread. No delivery waits for that.
 
 A message's text may be gone from the queue as soon as its delivery is recorded. So the text is secured before the
-store answers: an attempt hands over a short text, and a long text is written to a draft while it is sent.
+store answers: an attempt hands over a short text, and a long text is written to a draft while it is sent. A draft keeps
+the parts that delivery reads ahead of it, so it needs the queue only while the disk is slower than the mail store.
 
 All that waits for the disk is bounded. A copy that cannot be written is *missing*: it is counted, logged and shown by
 `status`. Copies are not synced, so a crash takes those of the last moments without a trace.
@@ -18,12 +19,12 @@ from typing import Final, NamedTuple
 
 from smtpraft.delivery.copies.files import StoreDelivery, delivery_record, text_record
 from smtpraft.delivery.copies.folder import CopyDraft, CopyFolder, FolderUsage, MissingCopies, ShortCopy
-from smtpraft.delivery.copies.thread import DiskThread
 from smtpraft.delivery.interfaces import MailQueue
-from smtpraft.delivery.routes import Destination, RouteKind
+from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.schedule.destination import Job
 from smtpraft.errors import SmtpRaftError
 from smtpraft.features import Feature
+from smtpraft.runtime.disk_thread import DiskThread
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.types import MessageId, MessageInfo, MessageNotFound
 
@@ -33,7 +34,8 @@ SHORT_BYTES_MAX: Final = 1024 * 1024
 BACKLOG_BYTES_MAX: Final = 32 * 1024 * 1024  # of short copies
 BATCH_BYTES: Final = 1024 * 1024
 DRAFTS_MAX: Final = 200  # each has a descriptor
-PARTS_IN_MEMORY_MAX: Final = 4  # of all drafts together
+AHEAD_BYTES_MAX: Final = 32 * 1024 * 1024  # of the parts that all drafts have got from delivery
+READS_MAX: Final = 4  # parts that drafts have read by themselves
 PAUSE_S: Final = 0.02  # collects a batch. The result of a delivery waits longer, so a crash rarely takes only the copy
 UPKEEP_S: Final = 1.0
 HUNG_S: Final = 10.0
@@ -66,6 +68,10 @@ class _LongCopy:
 
     def __init__(self, info: MessageInfo) -> None:
         self.info = info
+        self.next_place = 0
+        """The index of the first part that is not being written yet."""
+        self.ahead: dict[int, bytes] = {}
+        """Later parts that delivery has read, by index."""
         self.deliveries: list[bytes] = []
         self.has_attempt = True
         self.changed = asyncio.Event()
@@ -81,7 +87,7 @@ class MailboxCopies:
         self._client = client
         self._level = level
         self._keep_ms = 0
-        self._smtp_stores: frozenset[Destination] = frozenset()
+        self._routes = Routes(())
         self._tasks = Tasks(log, vital=False)
         self._thread = DiskThread("copies")
         self._texts: dict[Job, Sequence[bytes] | _LongCopy] = {}
@@ -90,7 +96,10 @@ class MailboxCopies:
         """A copy stays here until it is written."""
         self._backlog_bytes = 0
         self._long_copies: set[_LongCopy] = set()
-        self._parts = asyncio.Semaphore(PARTS_IN_MEMORY_MAX)
+        self._unfilled: dict[MessageId, list[_LongCopy]] = {}
+        """Those whose text is not written yet."""
+        self._reads = asyncio.Semaphore(READS_MAX)
+        self._ahead_bytes = 0
         self._has_work = asyncio.Event()
         self._usage = FolderUsage()
         self._problem = ""
@@ -102,14 +111,13 @@ class MailboxCopies:
         self.missed_count = 0
         """Like `written_count`: transactions since the process started."""
 
-    def configure(self, keep_s: float, smtp_stores: frozenset[Destination]) -> None:
+    def configure(self, keep_s: float, routes: Routes) -> None:
         """Keep new copies for `keep_s`, or make none if that is 0. The existing copies keep their time."""
         self._keep_ms = round(keep_s * 1000)
-        self._smtp_stores = smtp_stores
+        self._routes = routes
 
     def start(self) -> None:
         """Begin to write copies, and to delete old ones. That goes on while copies are turned off."""
-        self._thread.start()
         self._tasks.start(self._run(), "copies")
 
     async def close(self) -> None:
@@ -134,7 +142,9 @@ class MailboxCopies:
 
     def are_wanted(self, destination: Destination) -> bool:
         """True if copies are turned on, and `destination` is a mail store."""
-        return self._keep_ms > 0 and (destination.transport is RouteKind.LMTP or destination in self._smtp_stores)
+        if not self._keep_ms:
+            return False
+        return destination.transport is RouteKind.LMTP or destination in self._routes.smtp_stores
 
     def has_text(self, job: Job) -> bool:
         """True if the job's attempt has called `hold_short` or `begin_long`."""
@@ -148,6 +158,13 @@ class MailboxCopies:
         """Begin to write the text of an attempt, which must call `end_attempt`."""
         self._texts[job] = self._begin_draft(job.item.info)
 
+    def take_part(self, message: MessageId, place: int, part: bytes) -> None:
+        """Keep a part that delivery has read, if a draft still needs it and there is room."""
+        for copy in self._unfilled.get(message, ()):
+            if place >= copy.next_place and place not in copy.ahead and self._ahead_bytes < AHEAD_BYTES_MAX:
+                copy.ahead[place] = part
+                self._ahead_bytes += len(part)
+
     def end_attempt(self, job: Job) -> None:
         """Drop the text of an attempt, unless one of its deliveries still needs it."""
         text = self._texts.pop(job, None)
@@ -157,6 +174,9 @@ class MailboxCopies:
 
     def delivered(self, job: Job, addresses: Sequence[str], content: Sequence[bytes]) -> None:
         """Copy a delivery to a mail store. `content` is what the attempt has of the text, which may be nothing."""
+        addresses = self._for_mailboxes(job, addresses)
+        if not addresses:
+            return
         info = job.item.info
         text = self._texts.get(job)
         if text is None and sum(map(len, content)) == info.size_bytes <= SHORT_BYTES_MAX:
@@ -171,12 +191,21 @@ class MailboxCopies:
 
     def delivered_fast(self, job: Job) -> None:
         """Like `delivered`, for all recipients of a fast job."""
-        record = self._record(job.id, job.sender, job.addresses)
+        addresses = self._for_mailboxes(job, job.addresses)
+        if not addresses:
+            return
+        record = self._record(job.id, job.sender, addresses)
         view = self._client.body_view(job.epoch, job.offset, job.size_bytes)
         if view is None:
             self._add_late(job.origin.info(), record)
         else:
             self._add_short(job.id, (view,), record)
+
+    def _for_mailboxes(self, job: Job, addresses: Sequence[str]) -> Sequence[str]:
+        """Return `addresses` without those that an SMTP server only relays."""
+        if job.queue.destination.transport is RouteKind.LMTP:
+            return addresses
+        return [address for address in addresses if self._routes.has_domain_of(address)]
 
     def _record(self, message: MessageId, sender: str, addresses: Sequence[str]) -> bytes:
         delivered_ms = self._client.to_wall_ms(self._client.now_ms())
@@ -269,6 +298,7 @@ class MailboxCopies:
             copy.problem = TOO_SLOW
         else:
             self._long_copies.add(copy)
+            self._unfilled.setdefault(info.id, []).append(copy)
             self._tasks.start(self._write_long(copy), "copies-draft")
         return copy
 
@@ -289,7 +319,6 @@ class MailboxCopies:
         draft = CopyDraft(copy.info.id, copy.info.size_bytes)
         problem = STOPPED
         try:
-            await self._wait_level()
             await self._fill(draft, copy)
             while copy.has_attempt or copy.deliveries:
                 await self._publish(draft, copy)
@@ -306,14 +335,47 @@ class MailboxCopies:
 
     async def _fill(self, draft: CopyDraft, copy: _LongCopy) -> None:
         """Write the text, unless its attempt ends without a delivery first."""
-        await self._thread.run(self._folder.begin_draft, draft)
-        for part in copy.info.parts:
-            async with self._parts:
-                if not (copy.has_attempt or copy.deliveries):
+        try:
+            await self._wait_level()
+            await self._thread.run(self._folder.begin_draft, draft)
+            while copy.next_place < len(copy.info.parts) and (copy.has_attempt or copy.deliveries):
+                if copy.next_place in copy.ahead:
+                    await self._write_ahead(draft, copy)
+                else:
+                    await self._read_and_write(draft, copy)
+        finally:
+            self._ahead_bytes -= sum(map(len, copy.ahead.values()))
+            copy.ahead.clear()
+            self._unfilled[draft.message].remove(copy)
+            if not self._unfilled[draft.message]:
+                del self._unfilled[draft.message]
+
+    async def _write_ahead(self, draft: CopyDraft, copy: _LongCopy) -> None:
+        """Write all consecutive parts that delivery has brought."""
+        parts = []
+        while copy.next_place in copy.ahead:
+            parts.append(copy.ahead.pop(copy.next_place))
+            copy.next_place += 1
+        try:
+            await self._thread.run(self._folder.extend_draft, draft, *parts)
+        finally:
+            self._ahead_bytes -= sum(map(len, parts))
+
+    async def _read_and_write(self, draft: CopyDraft, copy: _LongCopy) -> None:
+        """Read the next part from the queue and write it, unless delivery brings it meanwhile."""
+        async with self._reads:
+            place = copy.next_place
+            if place in copy.ahead:
+                return
+            try:
+                part = await self._client.body_part(draft.message, copy.info.parts[place])
+            except MessageNotFound:
+                if place in copy.ahead:
                     return
-                data = await self._client.body_part(draft.message, part)
-                await self._thread.run(self._folder.extend_draft, draft, data)
-                del data  # other drafts' turns may take long
+                raise
+            if place not in copy.ahead:
+                copy.next_place += 1
+                await self._thread.run(self._folder.extend_draft, draft, part)
 
     async def _publish(self, draft: CopyDraft, copy: _LongCopy) -> None:
         """Write the deliveries that wait. If there are none, wait for a change."""

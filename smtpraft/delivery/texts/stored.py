@@ -34,13 +34,16 @@ _EMPTY_LINE: Final = b"\r\n\r\n"
 Examine = Callable[[Sequence[bytes]], Awaitable[MailText]]
 Rewrite = Callable[[Sequence[bytes]], Awaitable[Sequence[bytes]]]
 """Takes a whole message, and returns it with another header."""
+OnPart = Callable[[MessageId, int, bytes], None]
+"""Gets each part that is read for an attempt, with its index in the message. It may get a part many times."""
 
 
 class StoredTexts:
     """The texts that a node is sending, and the limits that they share."""
 
-    def __init__(self, parts: PartCache, files: TextFiles) -> None:
+    def __init__(self, parts: PartCache, files: TextFiles, on_part: OnPart | None = None) -> None:
         self.parts = parts
+        self.on_part = on_part
         self.files = files
         self._for_small = MemoryLimit(WHOLE_BYTES_MAX)
         self._for_large = MemoryLimit(WHOLE_BYTES_MAX)
@@ -210,6 +213,8 @@ class StoredText:
         part = await self._texts.parts.get(
             self.info.id, self.info.parts[place], self._sender_route, is_new_text=is_new_text
         )
+        if self._texts.on_part is not None:
+            self._texts.on_part(self.info.id, place, part)
         start = offset - self._starts[place]
         return part[start : start + bytes_max]
 

@@ -31,7 +31,7 @@ def copies_view(node_id: str, state: CopiesState, now_ms: int) -> MailboxCopiesV
         keep_s=state.keep_ms // 1000,
         reach_s=None if usage.oldest is None else _age_s(usage.oldest.first_ms, now_ms),
         size_bytes=usage.size_bytes,
-        is_short_of_room=usage.is_short_of_room,
+        is_short_of_room=now_ms < usage.deleted.early_until_ms,
         missing=missing_view,
         waiting=state.waiting,
         problem=cut(state.problem, PROBLEM_BYTES_MAX),

@@ -47,6 +47,7 @@ def advise(config: Config) -> Iterator[str]:
     yield from _clear_text(config)
     yield from _senders(config)
     yield from _routes(config)
+    yield from _mailbox_copies(config)
     yield from _unknown_ports(config)
     yield from map(str, rule_flaws(config.smtp.rules))
     yield from _invisible_in_secret(config)
@@ -155,6 +156,24 @@ def _own_source(listener: Address) -> ipaddress.IPv4Address | ipaddress.IPv6Addr
         return ipaddress.ip_address("127.0.0.1" if is_loopback(host) and ":" not in host else host)
     except ValueError:
         return None
+
+
+def _mailbox_copies(config: Config) -> Iterator[str]:
+    """Warn of copies that could bring nothing back."""
+    keep_s = config.delivery.mailbox_copies_s
+    if not keep_s:
+        return
+    if keep_s < 3600:
+        yield (
+            f"delivery.mailbox_copies_s is {keep_s:g} seconds, but copies must reach back to the mail store's last "
+            "backup; for three days, write 3d"
+        )
+    routes = Routes(config.delivery.routes, local_domains=[*config.smtp.local_domains, config.smtp.hostname])
+    if not routes.smtp_stores and all(each.transport is not RouteKind.LMTP for each in routes.destinations):
+        yield (
+            "delivery.mailbox_copies_s has no effect: only mail for an lmtp:// route is copied, or for an smtp:// "
+            "route that names a local domain"
+        )
 
 
 def _routes(config: Config) -> Iterator[str]:

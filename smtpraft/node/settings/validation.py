@@ -8,6 +8,7 @@ import json
 import os
 import re
 from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 
@@ -28,6 +29,8 @@ from smtpraft.protocols.mail.mailbox import TAG_DELIMITERS_ALLOWED, dns_name
 from smtpraft.protocols.tls.groups import group_problem
 from smtpraft.runtime.addresses import parse_address
 from smtpraft.types import parse_node_id
+
+_DAY_S: Final = 86_400
 
 
 def find_problems(config: Config) -> list[str]:
@@ -52,7 +55,8 @@ def _range_problems(config: Config) -> Iterator[str]:
             assert isinstance(value, int | float)
             low, high = setting.bounds
             if not low <= value <= high:
-                yield _problem(config, name, f"must be {low} to {high}")
+                in_days = f" ({high // _DAY_S:g}d)" if name.endswith("_s") and high % _DAY_S == 0 else ""
+                yield _problem(config, name, f"must be {low} to {high}{in_days}")
         elif setting.choices and value not in setting.choices:
             yield _problem(config, name, must_be_one_of(setting.choices))
 

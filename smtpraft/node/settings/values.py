@@ -161,7 +161,7 @@ def _example(name: str) -> str:
     if name.endswith("_ms"):
         return '; write milliseconds, or "300ms"'
     if name.endswith("_s"):
-        return '; write seconds, or "5min"'
+        return '; write seconds, or "5min", "12h" or "3d"'
     return ""
 
 

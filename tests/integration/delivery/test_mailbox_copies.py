@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator
@@ -71,10 +70,6 @@ def files_in(path: Path) -> list[Path]:
     return list(path.iterdir())
 
 
-def has_whole_draft(path: Path) -> bool:
-    return any(draft.read_bytes().endswith(TEXTS["long"][-1]) for draft in path.glob("draft-*"))
-
-
 def by_local_part(stage: str, said: str) -> str:
     refusals = {("rcpt", "gone"): "550 5.1.1 unknown", ("dot", "full"): "452 4.2.2 over quota"}
     return refusals.get((stage, said.partition("@")[0]), OK)
@@ -92,15 +87,8 @@ async def test_a_copy_has_the_whole_text_and_the_exact_addresses(
         copying(rig, CopyFolder(path, 0)) as copies,
         rig.deliver(("*", sink.url), connections_per_route=1, **KEEP),
     ):
-        infos = []
-        for _ in range(3):  # the first opens the connection
-            sink.holds["dot"] = asyncio.Event()
-            infos.append(rig.queue.accept(addresses, TEXTS[text]))
-            if text == "long":
-                await until(lambda: has_whole_draft(path), "the text is written before the store answers")
-            sink.holds["dot"].set()
-            await rig.queue.wait_empty()
-            await until(lambda: not copies.state().waiting, "the copy is written")
+        infos = [rig.queue.accept(addresses, TEXTS[text]) for _ in range(3)]
+        await rig.queue.wait_empty()
     assert copied(path) == sorted((info.id, each, b"".join(TEXTS[text])) for info in infos for each in addresses)
     assert (copies.written_count, copies.missed_count) == (3, 0)
 
@@ -161,6 +149,19 @@ async def test_only_mail_stores_get_copies(rig: DeliveryRig, path: Path, tmp_pat
     assert [address for _, address, _ in copied(path)] == ["ann@lmtp.example", "ann@own.example"]
 
 
+async def test_a_store_that_is_also_the_relay_gets_copies_only_of_local_mail(rig: DeliveryRig, path: Path) -> None:
+    rig.local_domains = ["own.example"]
+    async with (
+        Sink() as server,
+        copying(rig, CopyFolder(path, 0)),
+        rig.deliver(("own.example", server.url), ("*", server.url), **KEEP),
+    ):
+        for _ in range(2):  # ordinary jobs, then fast ones
+            rig.queue.commit([["ann@own.example", "bob@far.example"], ["cy@far.example"]])
+            await rig.queue.wait_empty()
+    assert [address for _, address, _ in copied(path)] == ["ann@own.example"] * 2
+
+
 async def test_copies_are_off_unless_asked_for(rig: DeliveryRig, path: Path) -> None:
     async with Sink(lmtp=True) as sink, copying(rig, CopyFolder(path, 0)), rig.deliver(("*", sink.url)):
         for text in TEXTS.values():
@@ -203,10 +204,15 @@ async def test_a_hung_disk_delays_no_delivery_and_each_copy_is_written_or_counte
 ) -> None:
     monkeypatch.setattr(keeper, "BACKLOG_BYTES_MAX", 500_000)
     monkeypatch.setattr(keeper, "DRAFTS_MAX", 2)
+    monkeypatch.setattr(keeper, "AHEAD_BYTES_MAX", sum(map(len, TEXTS["long"])))
     monkeypatch.setattr(keeper, "HUNG_S", 0.01)
     folder = GatedFolder(path)
     folder.gate.clear()
-    async with Sink(lmtp=True) as sink, copying(rig, folder) as copies, rig.deliver(("*", sink.url), **KEEP):
+    async with (
+        Sink(lmtp=True) as sink,
+        copying(rig, folder) as copies,
+        rig.deliver(("*", sink.url), connections_per_route=1, **KEEP),
+    ):
         for text in ["fast path"] * 6 + ["long"] * 3:
             rig.queue.accept(["ann@example.org"], TEXTS[text])
         await rig.queue.wait_empty()
@@ -215,7 +221,9 @@ async def test_a_hung_disk_delays_no_delivery_and_each_copy_is_written_or_counte
         assert (state.waiting, state.missing.count, state.missing.reason) == (3 + 2, 3 + 1, keeper.TOO_SLOW)
         folder.gate.set()
         await until(lambda: not copies.state().waiting, "the disk has caught up")
-    assert (len(copied(path)), copies.missed_count) == (3, 6)
+    # The queue has dropped all texts. Of the two drafts, the first had room for the parts that were sent.
+    assert (len(copied(path)), copies.missed_count) == (3 + 1, 3 + 2)
+    assert copies.state().missing.reason == keeper.TEXT_GONE
     async with copying(rig, CopyFolder(path, 0)) as restarted:
         await until(lambda: restarted.state().missing, "the next start knows what is missing")
         assert restarted.state().missing == copies.state().missing
@@ -235,4 +243,4 @@ async def test_copies_and_the_note_of_missing_ones_expire_after_the_setting_is_t
         await until(lambda: copies.state().usage.oldest, "the folder is read")
         later_ms = rig.queue.now_ms() + 3600_000 + 360_000
         monkeypatch.setattr(rig.queue, "now_ms", lambda: later_ms)
-        await until(lambda: not files_in(path), "all has expired")
+        await until(lambda: files_in(path) == [path / "deleted.json"], "all has expired")

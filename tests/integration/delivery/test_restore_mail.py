@@ -265,7 +265,8 @@ def test_each_obstacle_is_named(stopped: StoreMachine) -> None:
     stopped.type("systemctl start dovecot")
     path.with_suffix(".gz").write_bytes(gzip.compress(path.read_bytes()))
     assert "If it is compressed, unpack it" in restore(stopped, "mx1.tar mx1.gz", status=1)
-    assert "No such file or directory: 'mx2.tar'" in restore(stopped, "mx1.tar mx2.tar", status=1)
+    assert "there is no file mx2.tar" in restore(stopped, "mx1.tar mx2.tar", status=2)
+    assert "one pair of quotes" in restore(stopped, "--since 2020-01-04 01:00 mx1.tar", status=2)
     assert "is a pipe" in restore(stopped, "<(cat mx1.tar)", status=1)
     assert "cannot read Dovecot's configuration" in restore(stopped, "-c /nowhere mx1.tar", status=1)
     with path.open() as file:

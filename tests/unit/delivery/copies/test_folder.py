@@ -70,11 +70,11 @@ class Disk:
 
     @property
     def copies_bytes(self) -> int:
-        return sum(file.stat().st_size for file in self.path.iterdir())
+        return sum(file.stat().st_size for file in self.path.iterdir() if file.suffix != ".json")
 
     def _look(self, path: Path) -> SimpleNamespace:
         free_bytes = self.size_bytes - self.other_bytes - self.copies_bytes
-        free_inodes = self.inodes - len(os.listdir(path))
+        free_inodes = self.inodes - len([name for name in os.listdir(path) if not name.endswith(".json")])
         return SimpleNamespace(f_bavail=free_bytes, f_frsize=1, f_files=self.inodes, f_favail=free_inodes)
 
 
@@ -126,7 +126,9 @@ def test_a_copy_lasts_its_time_and_at_most_ten_minutes_more(path: Path, restarts
             written = set(range(1, min(minute + 1, 200)))
             due = {each for each in written if minute - each < 180}
             assert due <= set(indexes(path)) <= {each for each in written if minute - each < 190}
-    assert list(path.iterdir()) == []
+    assert file_names(path) == []
+    deleted = folder.upkeep(400 * MINUTE_MS).deleted
+    assert (199 * MINUTE_MS <= deleted.before_ms <= 209 * MINUTE_MS, deleted.early_until_ms) == (True, 0)
 
 
 def test_each_copy_keeps_the_time_that_it_was_made_with(path: Path) -> None:
@@ -147,7 +149,9 @@ def test_the_oldest_copies_make_room_and_the_rest_have_no_gap(path: Path, monkey
             write_long(folder, index, bytes(200 * KIB), index)
         assert disk.copies_bytes <= 1001 * KIB
     usage = folder.upkeep(600)
-    assert usage.is_short_of_room
+    assert usage.deleted.before_ms == usage.oldest.first_ms
+    assert usage.deleted.early_until_ms > KEEP_MS
+    assert CopyFolder(path, 1000 * KIB).upkeep(601).deleted == usage.deleted, "a restart forgets no gap"
     assert usage.size_bytes == disk.copies_bytes > 700 * KIB
     assert indexes(path) == list(range(usage.oldest.first_ms, 600))
 
@@ -160,6 +164,7 @@ def test_copies_give_way_to_other_files_and_then_none_is_written(path: Path, mon
     assert 0 < folder.upkeep(100).size_bytes <= 500 * KIB
     disk.other_bytes = 2000 * KIB
     assert folder.upkeep(101).size_bytes == disk.copies_bytes == 0
+    assert folder.upkeep(101).deleted.before_ms > 89
     with pytest.raises(OSError, match=NO_ROOM):
         folder.append([short(100)], 102, KEEP_MS)
 

@@ -14,16 +14,12 @@ _T = TypeVar("_T")
 
 
 class DiskThread:
-    """Runs calls in the order of their arrival. The caller bounds their number."""
+    """Runs calls in the order of their arrival. The caller bounds their number. The first starts the thread."""
 
     def __init__(self, name: str) -> None:
         self._calls: SimpleQueue[tuple[Future[Any], Callable[..., Any], tuple[object, ...]] | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
         self._busy_since: float | None = None
-
-    def start(self) -> None:
-        """Start the thread."""
-        self._thread.start()
 
     def close(self) -> None:
         """Let the thread end after the calls that wait."""
@@ -31,6 +27,8 @@ class DiskThread:
 
     def run(self, function: Callable[..., _T], *arguments: object) -> asyncio.Future[_T]:
         """Queue a call, and return its result. Cancelling the result drops a call that has not begun."""
+        if self._thread.ident is None:
+            self._thread.start()
         future: Future[_T] = Future()
         self._calls.put((future, function, arguments))
         return asyncio.wrap_future(future)
