@@ -1,8 +1,10 @@
 """Switches one fast path off at a time, and compares each such build with the unchanged one. Needs root.
 
 A path earns its place if, without it, a row needs more than 1.05 times the CPU time, or the single message more than
-1.05 times the time. All builds take the same load in turn. The control is the unchanged build once more, so its
-distance from 1 is the noise.
+1.05 times the time. All builds take the same load in turn.
+
+Two clusters of one build can differ by some percent for a whole run. So the unchanged build runs twice, and each other
+build is compared with the mean of the two. The line `control` has their ratio: its distance from 1 is the noise.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from statistics import mean
 from typing import Final
 
 from benches.system.document import markdown
@@ -37,14 +40,14 @@ _CLIENTS: Final = 100
 _VALUE_BYTES: Final = 256
 
 
-def measure(plan: BenchPlan, builds: Sequence[str], rows: Sequence[str]) -> None:
+def measure(plan: BenchPlan, builds: Sequence[str], rows: Sequence[str], log_format: str) -> None:
     """Measure `rows`. Each of `builds` names the paths that it lacks, joined by `+`. Raises BenchFailed."""
     if reason := suite.why_not():
         raise BenchFailed(reason)
     with plan.temp_dir("builds") as place:
-        unchanged = make_variant(place / UNCHANGED, ())
-        variants = {UNCHANGED: unchanged} | {name: make_variant(place / name, name.split("+")) for name in builds}
-        variants[CONTROL] = unchanged
+        variants = {UNCHANGED: make_variant(place / UNCHANGED, (), log_format)}
+        variants |= {name: make_variant(place / name, name.split("+"), log_format) for name in builds}
+        variants[CONTROL] = variants[UNCHANGED]
         if mail_rows := [row for row in rows if row != LIBRARY]:
             options = [word for name, each in variants.items() for word in ("--build", name, str(each.program))]
             found = suite.run_isolated(plan, mail, *mail_rows, *options)
@@ -71,14 +74,23 @@ def table(figures: Figures, builds: Sequence[str], rows: Sequence[str]) -> str:
     """Return the ratios as Markdown: the mean of the rounds, with its standard error."""
 
     def cell(build: str, row: str) -> str:
-        if row == LIBRARY:
-            figure = f"log.{_VALUE_BYTES}.{_CLIENTS}.cpu_us"
-        else:
-            figure = f"real.{row}.{'arrival_p50_ms' if row == 'single' else 'cpu_us'}"
-        return mean_ratio(figures.values[f"{build}.{figure}"], figures.values[f"{UNCHANGED}.{figure}"])
+        unchanged = _costs(figures, UNCHANGED, row)
+        if build != CONTROL:
+            unchanged = list(map(mean, zip(unchanged, _costs(figures, CONTROL, row), strict=True)))
+        return mean_ratio(_costs(figures, build, row), unchanged)
 
     columns = ["Without", *(f"`{row}`, {'time' if row == 'single' else 'CPU'}" for row in rows)]
     return markdown((columns, [[build, *(cell(build, row) for row in rows)] for build in (*builds, CONTROL)]))
+
+
+def _costs(figures: Figures, build: str, row: str) -> list[float]:
+    """Return the cost of each round. The CPU time of mail is divided by its clients', which takes out most noise."""
+    if row == LIBRARY:
+        return figures.values[f"{build}.log.{_VALUE_BYTES}.{_CLIENTS}.cpu_us"]
+    if row == "single":
+        return figures.values[f"{build}.real.single.arrival_p50_ms"]
+    nodes, clients = (figures.values[f"{build}.real.{row}.{name}"] for name in ("cpu_us", "clients_cpu_us"))
+    return [ours / theirs for ours, theirs in zip(nodes, clients, strict=True)]
 
 
 def _builds(text: str) -> list[str]:
@@ -98,6 +110,7 @@ def main() -> int:
         "--rows", type=lambda text: text.split(","), default=ROWS, metavar="ROW,…", help=f"of real mail, or {LIBRARY}"
     )
     parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--log-format", choices=("text", "json"), default="text")
     parser.add_argument("--quick", action="store_true", help="only show that it runs")
     parser.add_argument("--output", type=Path, metavar="FILE", help="save all figures as JSON")
     arguments = parser.parse_args()
@@ -106,7 +119,7 @@ def main() -> int:
         progress = partial(print, file=sys.stderr, flush=True)
         plan = BenchPlan(Figures(), Path(directory), arguments.rounds, arguments.quick, progress)
         try:
-            measure(plan, arguments.without, arguments.rows)
+            measure(plan, arguments.without, arguments.rows, arguments.log_format)
         except BenchFailed as error:
             progress(str(error))
             return 1

@@ -37,7 +37,7 @@ SWITCHES: Final = {
 _PACKAGE: Final = Path(smtpraft.__file__).parent
 _LAUNCHER: Final = """\
 #!/bin/sh
-exec env PYTHONPATH={tree} PYTHONSAFEPATH=1 {python} -m {module} "$@"
+exec env PYTHONPATH={tree} PYTHONSAFEPATH=1 SMTPRAFT_LOG__FORMAT={log_format} {python} -m {module} "$@"
 """
 
 
@@ -48,7 +48,7 @@ class Variant(NamedTuple):
     lognode: Path
 
 
-def make_variant(tree: Path, paths: Iterable[str]) -> Variant:
+def make_variant(tree: Path, paths: Iterable[str], log_format: str) -> Variant:
     """Copy the package into the new directory `tree`, without the fast paths `paths`.
 
     Raises:
@@ -59,7 +59,7 @@ def make_variant(tree: Path, paths: Iterable[str]) -> Variant:
     for name in paths:
         _switch_off(package, SWITCHES[name])
     compileall.compile_dir(package, quiet=1)
-    return Variant(_launcher(tree, "smtpraft"), _launcher(tree, "smtpraft.tools.bench.lognode"))
+    return Variant(_launcher(tree, "smtpraft", log_format), _launcher(tree, "smtpraft.tools.bench.lognode", log_format))
 
 
 def _switch_off(package: Path, switch: Switch) -> None:
@@ -77,9 +77,10 @@ def _switch_off(package: Path, switch: Switch) -> None:
     source.write_text(text.replace(switch.old, switch.new))
 
 
-def _launcher(tree: Path, module: str) -> Path:
+def _launcher(tree: Path, module: str, log_format: str) -> Path:
     path = tree / "bin" / module
     path.parent.mkdir(exist_ok=True)
-    path.write_text(_LAUNCHER.format(tree=shlex.quote(str(tree)), python=shlex.quote(sys.executable), module=module))
+    python = shlex.quote(sys.executable)
+    path.write_text(_LAUNCHER.format(tree=shlex.quote(str(tree)), log_format=log_format, python=python, module=module))
     path.chmod(0o755)
     return path
