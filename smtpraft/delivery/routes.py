@@ -417,7 +417,7 @@ def _check_template(url: str, path: str) -> str:
 
 
 def _sender_key(route: RouteSettings) -> str:
-    """Return a route's `sender` as `_sender_keys` has it."""
+    """Return a route's `sender` in the canonical form that `_sender_keys` returns."""
     sender = route.sender
     if sender == _NULL_SENDER:
         return sender
@@ -438,12 +438,12 @@ def _sender_keys(sender: str, delimiters: str) -> tuple[str, ...]:
 
 
 class MemberRoutes(NamedTuple):
-    """What other members have in their settings, and this node has not. All names are canonical."""
+    """The domains and routes that other members have in their settings, and this node lacks. Names are canonical."""
 
     domains: frozenset[str] = frozenset()
     """Their local domains."""
     domains_routed_otherwise: frozenset[str] = frozenset()
-    """Those of `domains` whose members have other routes than this node."""
+    """The part of `domains` that is served by members whose routes differ from this node's routes."""
     patterns: frozenset[str] = frozenset()
     """The `domain` settings of their routes, as `Routes.patterns` has them."""
 
@@ -456,7 +456,7 @@ class _Row(NamedTuple):
 
 
 class _Table:
-    """The routes of one `sender`, or those without one, by domain."""
+    """The routes that have the same `sender`, or the routes without a `sender`, by domain."""
 
     def __init__(self) -> None:
         self._rows: dict[str, _Row] = {}
@@ -542,7 +542,7 @@ class Routes:
         self._rows.append(row)
 
     def with_members(self, members: MemberRoutes) -> Routes:
-        """Return a copy that knows what the other members have. Their domains are never routed by `mx:` either."""
+        """Return a copy that knows the other members' domains and routes. Those domains are never routed by `mx:`."""
         routes = copy.copy(self)
         routes._local = self._local | members.domains
         for name in ("smtp_stores", "relays"):  # they depend on the local domains
@@ -574,7 +574,7 @@ class Routes:
         )
 
     def moved_since(self, before: Routes) -> list[str]:
-        """Return the local domains that had a server in `before`, and have none of the same now. Thread-safe."""
+        """Return the local domains whose servers in `before` have all been replaced or removed. Thread-safe."""
 
         def servers(routes: Routes, domain: str) -> set[str]:
             found = routes._find(domain, ())

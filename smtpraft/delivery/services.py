@@ -33,9 +33,9 @@ class DeliveryServices:
     peers: Peers | None
     """Without it, no mail is reassigned to another node."""
     flush: Callable[[Sequence[MessageId]], Awaitable[object]] | None
-    """Makes messages due now. It is called for those that a change of routes has given a new destination."""
+    """Makes messages due now. It is called for messages that have a new destination after a change of routes."""
     grace_left_s: Callable[[float], float]
-    """Takes a lifetime, and returns for how much longer no such mail may expire; see `node/expiry_grace.py`."""
+    """Given a lifetime, returns for how much longer mail with that lifetime may not expire (`node/expiry_grace.py`)."""
 
     # The mail service.
     hostname: str
@@ -48,7 +48,7 @@ class DeliveryServices:
 
     # The process.
     copies: MailboxCopies | None
-    """Its owner starts and closes it."""
+    """The caller starts and closes it, not `Delivery`."""
     text_files: TextFiles
     """`Delivery` closes it."""
     rng: Random

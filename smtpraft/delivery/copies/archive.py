@@ -7,7 +7,8 @@
     …
     end.json                `ArchiveEnd`. An archive without it was cut short
 
-No name has a stranger's text. A message without its `.json` could not be read to its end, and is filled with zeros.
+No member's name contains untrusted text. A message without its `.json` could not be read to its end, and the rest of it
+is filled with zeros.
 Messages are mended as for a delivery, so they have no `Bcc:`. They are not converted: Dovecot stores any text.
 """
 

@@ -1,7 +1,7 @@
 """The files of mailbox copies: their names, their format, and a reader. All functions that touch a file block.
 
 A file is named `EXPIRES-FIRST.copies`, with both times in milliseconds of cluster time: when the file is to be deleted,
-and when its first copy was made. No name has a stranger's text. The content is only appended to, and never synced:
+and when its first copy was made. No name has untrusted text. The content is only appended to, and never synced:
 
     file      "smtpraft copies 1\\n", then records
     record    kind u8 | message number u64 | payload length u32 | CRC-32 of these u32 | payload | CRC-32 of payload u32
@@ -72,7 +72,7 @@ class MailboxCopy:
     _offset: int
 
     def pieces(self) -> Iterator[bytes]:
-        """Yield the text, `size_bytes` in all. Call it before the reader goes on. Raises OSError."""
+        """Yield the text, `size_bytes` in all. Call this before `read_copies` yields its next item. Raises OSError."""
         return _pieces(self._fd, self._offset, self.size_bytes)
 
 

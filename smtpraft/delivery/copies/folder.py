@@ -1,11 +1,12 @@
 """Writes and deletes the files in `copies/`. All methods block, and one thread calls them.
 
-Short texts share a file, so that a batch of copies costs one write. A long text has a file of its own: it is written as
-a *draft* while the message is sent, and gets its name once the store has taken it. A new file ends the shared file
-before it. So the files follow each other in time, and the oldest file's name says how far back the copies reach.
+Short texts share a file, so that a batch of copies costs one write. A long text has a file of its own. That file is
+written as a *draft* while the message is sent, and gets its final name once the store has accepted the message. Nothing
+is appended to a shared file once a newer file exists. So the files follow each other in time, and the oldest file's
+name says how far back the copies reach.
 
-The copies take at most half of the space that the node would have to spare without them, and likewise of the inodes.
-When other files grow, the oldest copies go, and they are all gone before the node would free any other data.
+The copies take at most half of the disk space that would be spare without them, and at most half of the spare inodes.
+When other files grow, the oldest copies are deleted. All copies are gone before the node would free any other data.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from smtpraft.spool.types import MessageId
 from smtpraft.storage.disk_space import INODES_MIN
 
 SHARED_FILE_BYTES_MAX: Final = 16 * 1024 * 1024
-SHARED_FILE_MS_MAX: Final = 10 * 60_000  # by this much a copy may outlive its time
-SHARED_FILES_MIN: Final = 10  # in the copies' space and in their time, so that deleting one file takes few of them
+SHARED_FILE_MS_MAX: Final = 10 * 60_000  # a copy may be kept this much longer than configured
+SHARED_FILES_MIN: Final = 10  # a file holds at most 1/10 of the copies' space and time, so deleting it loses little
 FREE_INODES_MIN: Final = 2 * INODES_MIN
 MISSING_FILE: Final = "missing.json"
 DELETED_FILE: Final = "deleted.json"
@@ -51,7 +52,7 @@ class MissingCopies(msgspec.Struct, frozen=True):
     expires_ms: int
     """When the last of these copies would have been deleted."""
     reason: str
-    """Of the last."""
+    """Why the last of these copies is missing."""
     ids: list[str]
     """The last few messages."""
 
@@ -97,7 +98,7 @@ class CopyDraft:
 class _SharedFile:
     name: CopyFileName
     messages: set[MessageId] = field(default_factory=set)
-    """Those whose text it has."""
+    """The messages whose text is in the file."""
 
 
 class CopyFolder:
@@ -122,7 +123,7 @@ class CopyFolder:
         self._deleted = self._saved_deleted = DeletedCopies()
 
     def upkeep(self, now_ms: int) -> FolderUsage:
-        """Delete the files that have expired, and those for which there is no room any more."""
+        """Delete the files that have expired, and then the oldest files if the copies take too much room."""
         if self._names and not self._file(self._names[0]).exists():  # an operator has deleted files
             self._is_listed = False
         self._list()
@@ -272,7 +273,7 @@ class CopyFolder:
         return self._free_bytes_min + snapshot_bytes
 
     def _takes_more(self, name: CopyFileName, now_ms: int, keep_ms: int, room_bytes: int) -> bool:
-        """True if a copy of now may go into the shared file `name`."""
+        """True if a copy that is made now may go into the shared file `name`."""
         has_room = self._sizes[name] < min(SHARED_FILE_BYTES_MAX, room_bytes // SHARED_FILES_MIN)
         return has_room and now_ms + keep_ms <= name.expires_ms <= _expiry_ms(max(now_ms, name.first_ms), keep_ms)
 

@@ -4,8 +4,9 @@ A message's text may be gone from the queue as soon as its delivery is recorded.
 store answers: an attempt hands over a short text, and a long text is written to a draft while it is sent. A draft keeps
 the parts that delivery reads ahead of it, so it needs the queue only while the disk is slower than the mail store.
 
-All that waits for the disk is bounded. A copy that cannot be written is *missing*: it is counted, logged and shown by
-`status`. Copies are not synced, so a crash takes those of the last moments without a trace.
+The number and the size of the copies that wait for the disk are bounded. A copy that cannot be written is *missing*: it
+is counted, logged and shown by `status`. Copies are not synced, so a crash loses the newest copies, and these are not
+counted as missing.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ BATCH_BYTES: Final = 1024 * 1024
 DRAFTS_MAX: Final = 200  # each has a descriptor
 AHEAD_BYTES_MAX: Final = 32 * 1024 * 1024  # of the parts that all drafts have got from delivery
 READS_MAX: Final = 4  # parts that drafts have read by themselves
-PAUSE_S: Final = 0.02  # collects a batch. The result of a delivery waits longer, so a crash rarely takes only the copy
+PAUSE_S: Final = 0.02  # to collect a batch. Reports wait longer, so a crash rarely loses only the copy
 UPKEEP_S: Final = 1.0
 HUNG_S: Final = 10.0
 CLOSE_S: Final = 2.0
@@ -60,7 +61,7 @@ class CopiesState(NamedTuple):
     waiting: int
     """The copies that are not written yet."""
     problem: str
-    """Why the folder cannot be kept up at the moment, or ""."""
+    """Why old copies cannot be deleted at the moment, or `TOO_SLOW` if the disk hangs. Otherwise empty."""
 
 
 class _LongCopy:
@@ -91,13 +92,13 @@ class MailboxCopies:
         self._tasks = Tasks(log, vital=False)
         self._thread = DiskThread("copies")
         self._texts: dict[Job, Sequence[bytes] | _LongCopy] = {}
-        """Of the running attempts."""
+        """The text of each running attempt, or its draft."""
         self._backlog: deque[ShortCopy] = deque()
         """A copy stays here until it is written."""
         self._backlog_bytes = 0
         self._long_copies: set[_LongCopy] = set()
         self._unfilled: dict[MessageId, list[_LongCopy]] = {}
-        """Those whose text is not written yet."""
+        """The drafts whose text is not completely written yet, by message."""
         self._reads = asyncio.Semaphore(READS_MAX)
         self._ahead_bytes = 0
         self._has_work = asyncio.Event()
@@ -109,7 +110,7 @@ class MailboxCopies:
         self._level_deadline: float | None = None
         self.written_count = 0
         self.missed_count = 0
-        """Like `written_count`: transactions since the process started."""
+        """`written_count` and `missed_count` count transactions since the process started."""
 
     def configure(self, keep_s: float, routes: Routes) -> None:
         """Keep new copies for `keep_s`, or make none if that is 0. The existing copies keep their time."""
@@ -117,11 +118,11 @@ class MailboxCopies:
         self._routes = routes
 
     def start(self) -> None:
-        """Begin to write copies, and to delete old ones. That goes on while copies are turned off."""
+        """Begin to write new copies and to delete old copies. Deleting goes on while copies are turned off."""
         self._tasks.start(self._run(), "copies")
 
     async def close(self) -> None:
-        """Write what waits, for at most `CLOSE_S`. Call it when the attempts have ended."""
+        """Write the waiting copies, for at most `CLOSE_S`. Call this when the attempts have ended."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S):
                 while self._waiting_count():  # noqa: ASYNC110 - only a stop waits for this
@@ -310,7 +311,10 @@ class MailboxCopies:
             copy.changed.set()
 
     def _add_late(self, info: MessageInfo, record: bytes) -> None:
-        """Copy a text that was not secured. It has only just left the log's memory, or copies were just turned on."""
+        """Copy a text that was not secured before its delivery.
+
+        That happens if the text has only just left the log's memory, or if copies were just turned on.
+        """
         copy = self._begin_draft(info)
         copy.has_attempt = False
         self._add_long(copy, record)

@@ -1,8 +1,9 @@
 """Holds new messages as *fast jobs*: one small object for each destination, and no `Item`. No I/O, no clock.
 
-Most messages are delivered at the first attempt, within milliseconds of their commit. For them, decoding the whole
-envelope would cost more than sending it. If anything else happens to such a message, its jobs are *expanded* into the
-ordinary ones that they would be by then. So the rules about routes, failures and leases exist only for ordinary jobs.
+Most messages are delivered at the first attempt, within milliseconds of their commit. For such a message, decoding the
+whole envelope would cost more than sending the message. If anything but a delivery happens to the message, its jobs are
+*expanded*: they become ordinary jobs, with an `Item` and in the same states. So the rules about routes, failures and
+leases exist only for ordinary jobs.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ class FastJobs:
             self._memory.holdings.add(first.stream, -recipient_count)
 
     def expand(self, message: MessageId) -> None:
-        """Turn the fast jobs of a message into the ordinary ones that they would be by now."""
+        """Turn the fast jobs of a message into ordinary jobs in the same states."""
         jobs = self._fast.pop(message)
         item = self._memory.items[message] = self._item_for(jobs[0])
         item.sender_route, item.weight = (item.stream[0], jobs[0].queue.route), len(item.info.recipients)

@@ -38,7 +38,7 @@ class PartCache:
     def __init__(
         self, read_part: Callable[[MessageId, BodyPart], Awaitable[bytes]], timeout_s: Callable[[], float]
     ) -> None:
-        """`timeout_s` returns how long a read may take. It can wait while a snapshot replaces the database."""
+        """`timeout_s` returns how long a read may take. A read can be slow while a snapshot replaces the database."""
         self._read_part = read_part
         self._timeout_s = timeout_s
         self._parts: ByteCache[int, bytes] = ByteCache(CACHE_BYTES_MAX)

@@ -1,8 +1,8 @@
 """A queued message as the SMTP client needs it: the header in memory, and a function that reads the rest.
 
 A *short* text fits into one piece, and is in memory whole. A longer text is read twice. The first pass finds 8-bit
-octets and long lines, because MAIL must declare the form, and it finds damage before DATA begins. It serves all
-attempts that run at that time. The second pass sends the text.
+octets and long lines, because MAIL must declare the form, and it finds damage before DATA begins. All attempts that run
+at that time share this pass. The second pass sends the text.
 
 A long text is in memory whole only while it is converted or rewritten for `send_as`, or if its header does not fit into
 one piece.
@@ -66,14 +66,14 @@ class StoredTexts:
         return text
 
     def release(self, text: StoredText) -> None:
-        """End one use of `text`. The last one frees its parts and its files."""
+        """End one use of `text`. The end of the last use frees the text's parts and files."""
         text.users -= 1
         if not text.users:
             del self._open[text.info.id]
             text.close()
 
     def room(self, sender_route: SenderRoute, size_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
-        """Hold room for a whole text. Ask for no more meanwhile, and wait for no other server."""
+        """Hold room for a whole text. Meanwhile the caller must not ask for more room, or wait for a server."""
         limit = self._for_large if size_bytes > LARGE_BYTES else self._for_small
         return limit.room(sender_route, size_bytes)
 
@@ -88,7 +88,7 @@ class StoredTexts:
 
 
 class StoredText:
-    """One message, for all attempts that send it now. It counts in the share of the first.
+    """The text of one message, shared by all its running attempts. It counts against the first attempt's share.
 
     Its coroutines raise as `PartCache.get`.
     """
@@ -108,7 +108,7 @@ class StoredText:
         self._kept: list[KeptText] = []
 
     async def beginning(self) -> bytes:
-        """Return all of a short text, and of a long one the header: a notification needs no more.
+        """Return all of a short text, or the header of a long text: a notification needs no more.
 
         A header that is longer than a short text is cut at the end of a line.
         """
@@ -125,14 +125,17 @@ class StoredText:
         return self._beginning
 
     async def examined(self, examine: Examine, send_as: str, rewrite: Rewrite | None) -> MailText:
-        """Return the text for one attempt. `rewrite` is given for a route with `send_as`. Also raises as the two."""
+        """Return the text for one attempt. `rewrite` is given for a route with `send_as`.
+
+        Errors of `examine` and `rewrite` are passed on.
+        """
         async with self._lock:
             if send_as not in self._examined:
                 self._examined[send_as] = await self._examine(examine, rewrite)
         return self._examined[send_as].shared()
 
     async def read_all(self) -> list[bytes]:
-        """Return the whole text. Unless the caller drops it before its next `await`, it must hold room."""
+        """Return the whole text. The caller must hold room for the text, or drop the text before its next `await`."""
         blocks: list[bytes] = []
         await self._read_range(0, self.info.size_bytes, blocks.append)
         return blocks
