@@ -32,7 +32,7 @@ def parts() -> dict[str, bool]:
         "lane": lane.COMPILED,
         "fastready": _loads("smtpraft.cluster.replication._fastready", fast_path=True),
         "fastapply": _loads("smtpraft.spool._fastapply", fast_path=True),
-        "lines": _loads("smtpraft.node._lines", fast_path=True),
+        "lines": lane.COMPILED,  # a released key, without a compiled part of its own
         "laststep": _loads("smtpraft.delivery._laststep"),
         "body": _loads("smtpraft.protocols.mail._fastbody"),
     }

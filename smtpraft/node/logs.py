@@ -17,19 +17,13 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from smtpraft import compiled
 from smtpraft.admin.client.output import escape_lines
 from smtpraft.spool import messagelog
 from smtpraft.spool.messagelog import MessageEvent
-
-COMPILED: Final = compiled.load("smtpraft.node._lines", fast_path=True) is not None
-
-if TYPE_CHECKING or COMPILED:
-    from smtpraft.node._lines import EventLines
 
 log = logging.getLogger("smtpraft.cli.logs")
 
@@ -52,7 +46,7 @@ def configure(level: str, style: str, node_and_term: Callable[[], NodeAndTerm] |
     handler = ours[0] if ours else BackgroundHandler(STDERR)
     handler.setFormatter(formatter)
     root.handlers[:] = [handler]
-    messagelog.set_sink(handler.sink)
+    messagelog.set_sink(handler.take_event)
     set_level(level)
     logging.captureWarnings(True)
     # Our lines show neither source location nor process, so skip collecting them for each record.
@@ -110,17 +104,8 @@ class BackgroundHandler(logging.Handler):
         self._closing = False
         self.shared = False
         """True if other processes also write to `fd`, so that each write must be atomic and end with a line."""
-        self._fast_lines = EventLines(NodeAndTerm, _THREAD, self._some.set, self.take_event) if COMPILED else None
-        self.sink: messagelog.Sink = self.take_event if self._fast_lines is None else self._fast_lines
-        """The sink for INFO message events. The compiled fast path passes the events it declines to `take_event`."""
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
-
-    def setFormatter(self, fmt: logging.Formatter | None) -> None:  # noqa: N802 -- the standard library's name
-        """Set the formatter, and switch the compiled fast path to the same style."""
-        super().setFormatter(fmt)
-        if self._fast_lines is not None and isinstance(fmt, _Formatter):
-            self._fast_lines.as_json, self._fast_lines.node_and_term = isinstance(fmt, JsonFormatter), fmt.node_and_term
 
     def emit(self, record: logging.LogRecord) -> None:
         """Format the record and queue its line."""
@@ -144,7 +129,6 @@ class BackgroundHandler(logging.Handler):
 
     def _put(self, what: str | _Event, size: int) -> None:
         with self._guard:
-            self._collect()
             if self._waiting_bytes > WAITING_BYTES_MAX:
                 self._dropped += 1
                 return
@@ -153,16 +137,6 @@ class BackgroundHandler(logging.Handler):
             if len(self._waiting) > 1:
                 return
         self._some.set()
-
-    def _collect(self) -> None:
-        """Move the fast path's lines into the queue, so that all lines stay in order. The caller holds `_guard`."""
-        if self._fast_lines is None or not (lines := self._fast_lines.take()):
-            return
-        if self._waiting_bytes > WAITING_BYTES_MAX:
-            self._dropped += lines.count("\n") + 1
-        else:
-            self._waiting.append(lines)
-            self._waiting_bytes += len(lines)
 
     def close(self) -> None:
         """Write the backlog and stop the thread. Later lines are lost."""
@@ -181,8 +155,7 @@ class BackgroundHandler(logging.Handler):
             with self._guard:
                 ends = self._closing
                 if not ends:
-                    self._some.clear()  # before `_collect`, because the fast path sets it without the lock
-                self._collect()
+                    self._some.clear()
                 waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
                 dropped, self._dropped = self._dropped, 0
             lines = [what if isinstance(what, str) else self._line(what) for what in waiting]

@@ -31,7 +31,6 @@ SWITCHES: Final = {
     "fastapply": Switch("spool/_fastapply"),
     "fastjobs": Switch("delivery/delivery.py", "if compiled.FAST_JOBS and", "if False and"),
     "fastready": Switch("cluster/replication/_fastready"),
-    "lines": Switch("node/_lines"),
 }
 
 _PACKAGE: Final = Path(smtpraft.__file__).parent
