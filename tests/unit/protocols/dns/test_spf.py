@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import gc
+import tracemalloc
 from typing import Any
 
 import pytest
 import yaml
 
-from smtpraft.protocols.dns import spf
+from smtpraft.protocols.dns import spf, spfrecord
 from smtpraft.protocols.dns.resolver import Resolver
+from smtpraft.protocols.dns.spfrecord import SpfRecordCache
 from tests.rig.servers.dns_table import Zone, serving
 from tests.rig.vectors import VECTORS, needs_vectors
 
@@ -143,3 +146,45 @@ async def test_the_records_of_an_evaluation_are_limited_together(term: str, coun
         texts.append(f"v=spf1 +all{term * extra}")
         zone = Zone({f"{number}.example": {"TXT": [text]} for number, text in enumerate(texts)})
         assert await result_of(zone, sender="a@0.example") == result
+
+
+async def test_a_cached_record_is_judged_for_each_client_and_a_changed_record_anew() -> None:
+    cache, resolver = SpfRecordCache(), Resolver(["127.0.0.1"])
+    first, second = "v=spf1 ip4:192.0.2.0/25 ip6:2001:db8::/32 -all", "v=spf1 ip4:192.0.2.128/25 ~all"
+    cases = [
+        (first, "192.0.2.1", "pass"),
+        (first, "192.0.2.128", "fail"),
+        (first, "2001:db8::1", "pass"),
+        (first, "32.1.13.184", "fail"),  # the first four bytes of the IPv6 network
+        (second, "192.0.2.1", "softfail"),
+        *[("v=spf1 +all ip4:x", "192.0.2.1", "permerror")] * 2,
+    ]
+    for record, address, result in cases:
+        verdict = await spf.evaluate(resolver, address, "a@a.example", record=record, cache=cache)
+        assert verdict.result == result, (record, address)
+    assert cache.parse(first) is cache.parse(first)
+
+
+@pytest.mark.parametrize(
+    "terms", ["", " a" * 200, " ip6:2001:db8::/32" * 100, f" a:{'x' * 20_000}.example", " a" * 1000], ids=len
+)
+def test_the_cache_of_records_stays_within_its_bytes(terms: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spfrecord, "CACHE_BYTES_MAX", 200_000)
+    cache = SpfRecordCache()
+    tracemalloc.start()
+    try:
+        for number in range(20 if terms else 2000):
+            cache.parse(f"v=spf1 a:{number}.example{terms}")
+        gc.collect()  # also empties the interpreter's lists of free tuples
+        used_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert used_bytes <= 200_000
+
+
+def test_a_huge_record_does_not_evict_the_others() -> None:
+    cache = SpfRecordCache()
+    usual = cache.parse("v=spf1 mx -all")
+    for number in range(2):
+        cache.parse(f"v=spf1 a:{number}.example" + " a" * 15_000)
+    assert cache.parse("v=spf1 mx -all") is usual

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from typing import Any
 
 import pytest
@@ -210,6 +211,34 @@ async def test_a_failure_of_spf_and_dkim_leaves_dmarc_open_only_if_aligned(domai
     assert (found.spf, found.dkim[0].result, found.dmarc) == ("temperror", "temperror", dmarc)
 
 
+async def test_cached_answers_give_the_same_field_without_a_question_or_a_further_task() -> None:
+    zone = Zone({"shop.example": ALLOWS, "bad.example": SERVFAIL, **key_of("shop.example"), **REJECT})
+    content = message_of("news@shop.example", "shop.example", "bad.example", "other.example")
+    started: list[str] = []
+
+    def noting_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+        started.append(coroutine.__name__)
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    async def field_of(checking: SenderChecks) -> bytes:
+        session, mail = checking.open(CLIENT, lambda: None), FilteredMail("id", "a@shop.example", content=content)
+        await session.mail(mail)
+        await session.message(mail)
+        return mail.trace_fields[0]
+
+    async with serving(zone) as server:
+        checking = SenderChecks(["example.org"], [server], step_s=30)
+        cold = await field_of(checking)
+        zone.asked.clear()
+        asyncio.get_running_loop().set_task_factory(noting_task)
+        try:
+            assert await field_of(checking) == cold
+        finally:
+            asyncio.get_running_loop().set_task_factory(None)
+    assert re.findall(rb"\t\w+=(\w+)", cold) == [b"pass", b"permerror", b"temperror", b"pass", b"pass"]
+    assert (zone.asked, started) == ([], ["evaluate"])
+
+
 class _Table:
     """A resolver without sockets, for virtual time. Each answer takes 10 ms; those for forger.example never come."""
 
@@ -247,6 +276,17 @@ async def test_a_silent_name_server_neither_times_the_step_out_nor_hides_a_failu
     found = mail.sender_checks
     assert isinstance(found, SenderResults)
     assert (found.spf, found.dkim[0].result, found.dmarc) == ("temperror", "temperror", "fail")
+
+
+@pytest.mark.virtual_time
+async def test_a_silent_dmarc_lookup_makes_neither_a_key_nor_spf_late() -> None:
+    """The table caches nothing, like a zone whose TTL is 0. It has no key, so an answer in time gives `permerror`."""
+    session, _ = with_table()
+    mail = FilteredMail("id", "a@shop.example", content=message_of("a@forger.example", "shop.example"))
+    async with asyncio.timeout(checks.WAIT_S + 1):
+        await session.mail(mail)
+        await session.message(mail)
+    assert mail.sender_results == "spf=pass dkim=permerror dmarc=temperror"
 
 
 @pytest.mark.virtual_time
