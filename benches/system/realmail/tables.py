@@ -164,9 +164,9 @@ def per_machine(figures: Figures, row: str) -> str:
 
 
 def beside_postfix(figures: Figures) -> Table:
-    """Return a line for each row and system."""
+    """Return a line for each row and system. The row `domain` comes first."""
     lines = []
-    for row in _rows_of(figures, "smtpraft"):
+    for row in sorted(_rows_of(figures, "smtpraft"), key=lambda row: row != "domain"):
         for system, label in _SYSTEMS.items():
             cells = [
                 spread(values, digits) if (values := figures.values.get(f"{system}.real.{row}.{quantity}")) else ""

@@ -1,4 +1,4 @@
-"""Short trials of the benchmarks of mixed and keyed mail, with real nodes and Postfix in namespaces of their own."""
+"""Short trials of the benchmarks of real and mixed mail, with real nodes and Postfix in namespaces of their own."""
 
 from __future__ import annotations
 
@@ -38,6 +38,10 @@ def test_a_large_message_and_notes_arrive_through_the_relay_of_both_systems() ->
     tables = trial("benches.system.mixed", *options)
     assert len(re.findall(r" note .* 0 of \d+$", tables, re.MULTILINE)) == 2
     assert "not finished" not in tables
+
+
+def test_the_mail_of_a_domain_passes_all_checks_of_both_systems() -> None:
+    assert "`domain`: " in trial("benches.system", "--only=real.domain")
 
 
 def test_all_keyed_mail_arrives_through_both_systems() -> None:

@@ -9,6 +9,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from benches.system import document
+from benches.system.realmail import tables
 from smtpraft.tools.bench import svg
 from smtpraft.tools.bench.figures import Figures
 from smtpraft.tools.bench.targets import check_target, rows
@@ -76,6 +77,18 @@ def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) 
     assert "| 3.0 ms | 2.0 ms | Postfix, by 1.0 ms |\n" in speed
     assert "from `MAIL` | 3.5 ms | 4.0 ms | smtpraft, by 0.5 ms |" in speed
     assert "| 777 | 777 | 1.00 | 1.00 |" in re.sub(" +", " ", page.read_text("utf-8"))
+
+
+def test_the_row_domain_comes_first_in_each_table() -> None:
+    """Figures are kept in the order in which they were first measured, which may be any."""
+    found = Figures()
+    for row, rate in (("mx", 300.0), ("domain", 420.0)):
+        found.values |= {f"smtpraft.real.{row}.rate": [rate], f"postfix.real.{row}.rate": [200.0]}
+    parts = document.parts(found, [check_target(row, found) for row in rows()])
+    for name in ("headlines", "real", "targets"):
+        assert "domain" in parts[name].splitlines()[2], name
+    assert re.search(r"domain: .* 2\.10 +\| ≥ 2 ", parts["targets"])
+    assert tables.speed(found)[1][0][1:] == ["420/s", "200/s", "smtpraft, 2.1x"]
 
 
 def test_the_readme_has_the_saved_figures_of_real_and_of_mixed_mail(page: Path, tmp_path: Path) -> None:
