@@ -35,7 +35,7 @@ from smtpraft.cluster.network.handshake_results import SIGHTINGS
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.link import PeerStats
 from smtpraft.cluster.network.member_queries import MemberQueries
-from smtpraft.cluster.network.payload_cache import Bodies
+from smtpraft.cluster.network.payload_cache import PayloadCache
 from smtpraft.cluster.network.rpc import Arguments, Requests
 from smtpraft.cluster.operations.changes import MembershipChanges, role_of
 from smtpraft.cluster.operations.discovery import with_cluster
@@ -606,7 +606,7 @@ class Node:
         return self._driver.heartbeats
 
     @property
-    def bodies(self) -> Bodies:
+    def bodies(self) -> PayloadCache:
         """The node's cache of large commands, whose counters the metrics use."""
         return self._driver.bodies
 

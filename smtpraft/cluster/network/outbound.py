@@ -17,7 +17,7 @@ from typing import Final
 from smtpraft import fastlog
 from smtpraft.cluster.network import wire
 from smtpraft.cluster.network.link import Sender
-from smtpraft.cluster.network.payload_cache import Bodies
+from smtpraft.cluster.network.payload_cache import PayloadCache
 from smtpraft.consensus.messages import Message, MessageType
 from smtpraft.errors import Stopped
 from smtpraft.runtime.tasks import Tasks
@@ -56,7 +56,7 @@ class Outbound:
         self,
         transport: Sender,
         log: fastlog.Log,
-        bodies: Bodies,
+        bodies: PayloadCache,
         *,
         read_entries: Callable[[int, int], bytes],
         reader: Executor,

@@ -67,7 +67,7 @@ class _Waiting(NamedTuple):
     last_step: int
 
 
-class Bodies:
+class PayloadCache:
     """One node's cache and, if it leads, its notes on the caches of the followers."""
 
     def __init__(

@@ -49,7 +49,7 @@ from smtpraft.cluster.network.handshake import (
 from smtpraft.cluster.network.handshake_results import Sightings
 from smtpraft.cluster.network.link import PeerLink, PeerStats, Quiet, Receiver, bulk_bytes_of
 from smtpraft.cluster.network.switchboard import Switchboard
-from smtpraft.cluster.network.unauthenticated import Unproven
+from smtpraft.cluster.network.unauthenticated import UnauthenticatedConnections
 from smtpraft.config import ConfigError
 from smtpraft.fastlog import encode_frame
 from smtpraft.runtime.addresses import format_address
@@ -68,7 +68,7 @@ STALE_ATTEMPT_S: Final = 0.1  # longer than any round trip over which an electio
 RETRY_FIRST_S: Final = 0.02
 RETRY_LAST_S: Final = 1.0
 STEADY_S: Final = 1.0  # a connection that lasted this long resets the back-off
-UNPROVEN_MAX: Final = 64
+UNAUTHENTICATED_MAX: Final = 64
 CLOSE_TIMEOUT_S: Final = 1.0
 _WATCHES_PER_LIMIT: Final = 6
 
@@ -123,7 +123,7 @@ class Transport(Switchboard):
         self.source = listen[0] if explicit and bind_source is not False else None
         assert len(self.links) == len(peers)
         assert node_id not in self.links
-        self._unproven = Unproven()
+        self._unauthenticated = UnauthenticatedConnections()
         self.guests = Guests()
         self.sightings = Sightings()
         self._tls_key: tls.TlsKey | None = None
@@ -179,7 +179,7 @@ class Transport(Switchboard):
             connection.finish()
         await self._wait_closed(connections)
         connections += [connection for link in self.links.values() for connection in link.incoming.values()]
-        connections += self._unproven
+        connections += self._unauthenticated
         for connection in connections:
             connection.abort("closed here", tell=False)
             connection.give_up()
@@ -442,19 +442,19 @@ class Transport(Switchboard):
     # --- accepting -----------------------------------------------------------------------------------------------
 
     def _accept(self) -> Connection:
-        if len(self._unproven) >= UNPROVEN_MAX:
-            dropped = self._unproven.next_to_drop()
+        if len(self._unauthenticated) >= UNAUTHENTICATED_MAX:
+            dropped = self._unauthenticated.next_to_drop()
             if self._quiet.may_log(("unproven",), self._loop.time()):
-                log.warning("too many unproven connections limit=%d dropped=%s", UNPROVEN_MAX, dropped.address)
+                log.warning("too many unproven connections limit=%d dropped=%s", UNAUTHENTICATED_MAX, dropped.address)
             dropped.abort("too many unproven connections")
-            self._unproven.discard(dropped)
+            self._unauthenticated.discard(dropped)
         wanted = {node: link.directory for node, link in self.links.items()}
         acceptor = Acceptor(self._identity, wanted, self.removed, objection=lambda who: self._vet(who, connection.host))
         connection: Connection = self._make(acceptor, Channel.CONTROL)
         if self._stopping:
             connection.abort("closed here")
         else:
-            self._unproven.add(connection)
+            self._unauthenticated.add(connection)
         return connection
 
     def _vet(self, who: Established, host: str) -> str:
@@ -490,7 +490,7 @@ class Transport(Switchboard):
 
     def queue_handshake(self, connection: Connection) -> None:
         """Queue the next step of an unauthenticated dialler's handshake."""
-        self._unproven.queue(connection)
+        self._unauthenticated.queue(connection)
 
     def established(self, connection: Connection, who: Established) -> bool:
         """Adopt a connection whose handshake has succeeded. Return False if it was rejected and closed."""
@@ -499,14 +499,14 @@ class Transport(Switchboard):
             connection.abort(too_old(who.peer, who.version, needed))
             return False
         if who.visit is not None:
-            self._unproven.discard(connection)
+            self._unauthenticated.discard(connection)
             self.guests.take(connection, who.visit)
             return False
         if who.exit_cause and who.peer in self.links and not self.links[who.peer].connections():
             # If the member is connected, the report is that of a second process, which could not start.
             self.sightings.exited(who.peer, who.exit_cause, self._loop.time())
         if who.asks or who.removed_index:
-            self._unproven.discard(connection)
+            self._unauthenticated.discard(connection)
             if who.removed_index:
                 if self._quiet.may_log((who.peer, "removed"), self._loop.time()):
                     log.warning("refused a node that was removed peer=%s address=%s", who.peer, connection.address)
@@ -547,7 +547,7 @@ class Transport(Switchboard):
                 link.connected_since = self._loop.time()
                 self._receiver.peer_connected(who.peer)
             return not connection.failure
-        self._unproven.discard(connection)
+        self._unauthenticated.discard(connection)
         if not self._identity.address and who.dialled:
             self._identity = replace(self._identity, address=who.dialled)
         older = link.incoming.get(who.channel)
@@ -582,11 +582,11 @@ class Transport(Switchboard):
         """Forget a connection that is down."""
         who = connection.who
         if who is None:
-            self._unproven.discard(connection)
+            self._unauthenticated.discard(connection)
             if not connection.dialled and connection.refusal is not None and not connection.tls_declined:
                 self._note_refusal(connection)
             return
-        self._unproven.discard(connection)  # in case `established` rejected it
+        self._unauthenticated.discard(connection)  # in case `established` rejected it
         link = self.links.get(who.peer)
         if link is None or who.asks or who.removed_index:
             return  # the peer was dropped meanwhile, or the connection never joined a link

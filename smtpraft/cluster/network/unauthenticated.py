@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from smtpraft.cluster.network.connection import Connection
 
 
-class Unproven:
+class UnauthenticatedConnections:
     """The unauthenticated connections of one node, oldest first. Event loop thread only."""
 
     def __init__(self) -> None:

@@ -45,7 +45,7 @@ from smtpraft.cluster.network.acknowledging import WriterAcks
 from smtpraft.cluster.network.body_frames import BODY_FRAMES
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
-from smtpraft.cluster.network.payload_cache import Bodies
+from smtpraft.cluster.network.payload_cache import PayloadCache
 from smtpraft.cluster.network.rpc import Handler
 from smtpraft.cluster.network.stall_frames import PROGRESS_FRAMES
 from smtpraft.cluster.network.transport import Transport
@@ -249,7 +249,7 @@ class Driver:
             on_failure=self.fail,
             clock=self.now,
         )
-        self.bodies = Bodies(
+        self.bodies = PayloadCache(
             self.id,
             self.transport,
             peers=lambda: self.membership.roster.members,

@@ -160,6 +160,6 @@ class BodyDrills(Drills):
                 raise Violation("B3", f"{host.id} is idle, and keeps bodies, notes on them, or appends")
 
 
-def _bodies_of(host: Host) -> payload_cache.Bodies:
+def _bodies_of(host: Host) -> payload_cache.PayloadCache:
     assert host.process is not None
     return host.process.bodies

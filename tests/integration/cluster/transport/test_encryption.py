@@ -171,7 +171,7 @@ def test_an_older_release_has_clear_text_until_level_3_and_is_then_told_to_upgra
             old, late = [await FakePeer.connect(cluster.port(ONE)) for _ in range(2)]
             await old.shake(Dialler(OLD, ONE, Channel.BULK))
             await old.send(fastlog.encode_frame(TYPE, TEXT))
-            await until(lambda: one.frames and len(first._unproven) == 1)
+            await until(lambda: one.frames and len(first._unauthenticated) == 1)
             assert first.stats(TWO).encrypted is False
 
             first.need(3)
@@ -302,7 +302,7 @@ def test_a_flood_from_one_host_neither_holds_the_loop_nor_pushes_a_member_out(
     run: Run, ports: Iterator[list[int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit = 8
-    monkeypatch.setattr(transport, "UNPROVEN_MAX", limit)
+    monkeypatch.setattr(transport, "UNAUTHENTICATED_MAX", limit)
     steps: list[tuple[int, ssl.SSLObject]] = []
     rounds = 0
     step = ssl.SSLObject.do_handshake
@@ -320,14 +320,14 @@ def test_a_flood_from_one_host_neither_holds_the_loop_nor_pushes_a_member_out(
             first = await cluster.start(ONE, Driver(), with_peers=(TWO,))
             stream = tls.dial(required=True)
             member = await FakePeer.connect(cluster.port(ONE), stream, source="127.0.0.2")
-            await until(lambda: [each.host for each in first._unproven] == ["127.0.0.2"])
+            await until(lambda: [each.host for each in first._unauthenticated] == ["127.0.0.2"])
             strangers = []
             for _ in range(2 * limit - 1):
                 strangers.append(await FakePeer.connect(cluster.port(ONE)))
                 address = "{}:{}".format(*strangers[-1].sock.getsockname())
-                await until(lambda address=address: address in [each.address for each in first._unproven])
-            oldest = next(iter(first._unproven))
-            assert (oldest.host, len(first._unproven)) == ("127.0.0.2", limit)
+                await until(lambda address=address: address in [each.address for each in first._unauthenticated])
+            oldest = next(iter(first._unauthenticated))
+            assert (oldest.host, len(first._unauthenticated)) == ("127.0.0.2", limit)
 
             for stranger in strangers[limit:]:
                 stranger.sock.send(tls.dial(required=True).start())

@@ -121,7 +121,7 @@ def test_many_idle_connections_do_not_lock_a_node_out(
 ) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster:
-            monkeypatch.setattr(transport_module, "UNPROVEN_MAX", 8)
+            monkeypatch.setattr(transport_module, "UNAUTHENTICATED_MAX", 8)
             first = await cluster.start(ONE, Driver(), with_peers=(TWO,))
             loop = asyncio.get_running_loop()
             strangers = []

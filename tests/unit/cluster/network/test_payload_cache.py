@@ -35,7 +35,7 @@ class Site:
         self.versions, self.backlogs = dict.fromkeys(NODES, 4), dict.fromkeys(NODES, 0)
         self.backlog_bytes = self.backlogs.get
         self.leader, self.origin, self.other = (
-            payload_cache.Bodies(
+            payload_cache.PayloadCache(
                 me, self, peers=lambda: NODES[1:], near=self.near, probe=self.probed.append, clock=lambda: self.now
             )
             for me in NODES
