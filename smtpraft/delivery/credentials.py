@@ -48,7 +48,7 @@ class Login(NamedTuple):
     password: bytes = b""
     """The value of `secret`; empty if it is unknown."""
     oauth: OAuthClient | None = None
-    """If set, the password is this client's secret, and only `tokens.AccessTokens` can log in."""
+    """If set, the password is this client's secret, and only `smtp.tokens.AccessTokens` can log in."""
     is_token: bool = False
     """True if `password` is an access token."""
 

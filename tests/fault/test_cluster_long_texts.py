@@ -122,6 +122,19 @@ class Transfer:
         assert mail.session == 0
         assert read_bytes(self.sender) - before_bytes > len(self.body) - PAUSE_AT_BYTES - AHEAD_BYTES_MAX
 
+    async def wait_stalled(self) -> None:
+        """Let the server read on. Return when the node has sent the parts that it holds, and waits for the next one."""
+        session = self.sink.sessions[0]
+        paused_bytes = len(session.unread)
+        self.sink.reads_text.set()
+
+        async def has_stalled() -> bool:
+            before_bytes = len(session.unread)
+            await self.sender.api("/v1/status")  # the node's loop runs meanwhile, so it sends whatever it can
+            return len(session.unread) == before_bytes != paused_bytes
+
+        await until(has_stalled, "the node waits for its next part")
+
     async def wait_cut(self) -> int:
         """Let the server read on. Fail unless its first session ends inside the text. Return the body's bytes there."""
         session = self.sink.sessions[0]
@@ -277,8 +290,7 @@ async def test_a_text_arrives_once_if_its_node_installs_a_snapshot(directory: Pa
             await until(lambda: "queue.db" in trace.read_text(), "the node is about to replace its database")
             assert await transfer.has_left_log(sender)
             if when == "during":
-                transfer.sink.reads_text.set()
-                await asyncio.sleep(1)  # for the node to ask for its next part
+                await transfer.wait_stalled()
                 assert not transfer.sink.received
         await until(lambda: "installed a snapshot" in log_of(sender), "the node has installed the snapshot")
         transfer.sink.reads_text.set()

@@ -12,7 +12,7 @@ Anything else continues in the coroutines of `couriers.smtp` and `smtp.client`, 
 with its replies still unread. DSN parameters qualify unless they ask for `SUCCESS`, and so does a route with `send_as`
 if `SenderRewriter.at_once` can rewrite the message.
 
-As in `client`, the lease is checked right before the write that holds the final dot; inside TLS that write is one
+As in `smtp.client`, the lease is checked right before the write that holds the final dot; inside TLS that write is one
 record. The text before it may wait in the transport's buffer. The dot is written only when that buffer is empty.
 """
 

@@ -47,6 +47,8 @@ class Session:
     """One connection, byte for byte."""
 
     number: int
+    unread: bytearray
+    """What has arrived, and is not in `got` yet. A text is read only when its final dot has come."""
     got: bytearray = field(default_factory=bytearray)
     commands: list[str] = field(default_factory=list)
     over: asyncio.Event = field(default_factory=asyncio.Event)
@@ -144,7 +146,7 @@ class Sink:
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
-        session = Session(len(self.sessions), secure=self.smtps)
+        session = Session(len(self.sessions), reader._buffer, secure=self.smtps)  # type: ignore[attr-defined]
         self.sessions.append(session)
         self.open_sessions += 1
         self.most_sessions = max(self.most_sessions, self.open_sessions)
@@ -155,7 +157,7 @@ class Sink:
         except (_Over, asyncio.CancelledError, ConnectionError, ssl.SSLError):
             pass
         finally:
-            session.got += reader._buffer  # type: ignore[attr-defined]  # what arrived and was not read
+            session.got += session.unread
             self._tasks.discard(task)
             self.open_sessions -= 1
             session.over.set()
