@@ -151,6 +151,12 @@ class MailboxCopies:
         """True if the job's attempt has called `hold_short` or `begin_long`."""
         return job in self._texts
 
+    def lacks_text(self, job: Job) -> bool:
+        """True if the job's attempt has a recipient that needs a copy, and has not secured its text yet."""
+        if not self.are_wanted(job.queue.destination) or self.has_text(job):
+            return False
+        return bool(self._for_mailboxes(job, [recipient.address for recipient in job.recipients]))
+
     def hold_short(self, job: Job, text: Sequence[bytes]) -> None:
         """Keep the whole text of an attempt, of up to `SHORT_BYTES_MAX`, until `end_attempt`."""
         self._texts[job] = text

@@ -50,7 +50,7 @@ class AttemptText:
     async def secure_for_copy(self) -> None:
         """If the delivery needs a mailbox copy, make sure that the text is still available when the store answers."""
         copies, job = self._source.copies, self._job
-        if copies is None or not copies.are_wanted(job.queue.destination) or copies.has_text(job):
+        if copies is None or not copies.lacks_text(job):
             return
         if job.item.info.size_bytes <= SHORT_BYTES_MAX:
             copies.hold_short(job, await self.read_all())

@@ -156,6 +156,9 @@ async def test_a_store_that_is_also_the_relay_gets_copies_only_of_local_mail(rig
         copying(rig, CopyFolder(path, 0)),
         rig.deliver(("own.example", server.url), ("*", server.url), **KEEP),
     ):
+        rig.queue.accept(["cy@far.example"], TEXTS["long"])
+        await rig.queue.wait_empty()
+        assert files_in(path.parent) == [], "relayed mail gets no draft"
         for _ in range(2):  # ordinary jobs, then fast ones
             rig.queue.commit([["ann@own.example", "bob@far.example"], ["cy@far.example"]])
             await rig.queue.wait_empty()
