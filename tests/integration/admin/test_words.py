@@ -226,7 +226,7 @@ async def test_every_command_exits_with_78_if_its_token_is_refused(
         for command in COMMANDS:
             if command.connects and command.path[0] not in ("check", "dns", "health"):
                 line = [*command.path, *own[command.path]] if command.path in own else words_of(command.examples[0])
-                needs_socket = command.path[0] in ("secret", "backup") or command.path in at_the_socket
+                needs_socket = command.path[0] in ("secret", "backup", "copies") or command.path in at_the_socket
                 at = ["--endpoints", "unix:data/admin.sock" if needs_socket else port, "--token-file", "token"]
                 status = await asyncio.to_thread(entry.main, [*line, *at])
                 found[command.name] = status, "check --token-file" in capsys.readouterr().err
