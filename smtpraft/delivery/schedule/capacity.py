@@ -40,7 +40,6 @@ which costs less than a search for it.
 
 from __future__ import annotations
 
-import enum
 import itertools
 from collections.abc import Sequence
 from typing import Final
@@ -66,19 +65,6 @@ SPILL_DESTINATIONS_MAX: Final = 8
 """A message is spilled at this many of its destinations. A refill at any of them loads the message for all."""
 
 
-class Residence(enum.Enum):
-    """The result of `Capacity.admit`: a message fits into memory, or stays on disk."""
-
-    FITS = enum.auto()
-    DUE_ON_DISK = enum.auto()
-    """It was spilled."""
-    LATER_ON_DISK = enum.auto()
-    """It is due after the horizon."""
-
-
-_FITS: Final = Residence.FITS  # a look-up in the enum is slow
-
-
 class Capacity:
     """Admits messages to `memory`, and moves messages from there to `backlog`."""
 
@@ -95,29 +81,32 @@ class Capacity:
 
     def admit(
         self, info: MessageInfo, stream: Stream, weight: int, due_ms: int, now_ms: int, *, is_refill: bool
-    ) -> Residence:
-        """Make room for a message, or enter it in the backlog. `is_refill` is True if a refill has read the message."""
+    ) -> bool:
+        """Make room for a message and return True, or enter the message in the backlog and return False.
+
+        `is_refill` is True if the message has just left its backlog.
+        """
         if due_ms > now_ms:
             return self._admit_later(info, weight, due_ms)
         if (self._memory.threshold.used + weight) * 2 <= self._loaded_max:
-            return _FITS
+            return True
         queues = self._spill_queues(info, now_ms)
         is_behind = not is_refill and all(self._backlog.has_older(queue, stream) for queue in queues)
         if not is_behind and self._finds_room(stream, weight, queues, now_ms):
-            return _FITS
+            return True
         self._spill(info, stream, weight, queues, now_ms)
-        return Residence.DUE_ON_DISK
+        return False
 
-    def _admit_later(self, info: MessageInfo, weight: int, due_ms: int) -> Residence:
+    def _admit_later(self, info: MessageInfo, weight: int, due_ms: int) -> bool:
         has_room = (self._memory.loaded + weight) * 4 <= self._loaded_max * 3
         if has_room and self._backlog.horizon is None:
-            return _FITS
+            return True
         number = number_of(info.id)
         if not self._backlog.is_behind_horizon(due_ms, number):
             if has_room:
-                return _FITS
+                return True
             self._backlog.lower_horizon(due_ms, number)
-        return Residence.LATER_ON_DISK
+        return False
 
     def _finds_room(self, stream: Stream, weight: int, queues: Sequence[DestinationQueue], now_ms: int) -> bool:
         """True if a message that is due at `queues` is wanted there, and fits after evictions."""

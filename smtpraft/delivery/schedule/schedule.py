@@ -39,7 +39,7 @@ from msgspec.structs import replace
 from smtpraft.delivery.fairness import sender_of
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.schedule.backlog import Backlog, ByNumber, Search
-from smtpraft.delivery.schedule.capacity import Capacity, Residence
+from smtpraft.delivery.schedule.capacity import Capacity
 from smtpraft.delivery.schedule.destination import IN_PROGRESS, DestinationQueue, Item, Job, JobState
 from smtpraft.delivery.schedule.fast_jobs import FAST_RECIPIENTS, FastJobs
 from smtpraft.delivery.schedule.memory import LoadedMessages, drop_job, weight_of
@@ -64,7 +64,6 @@ _BUSY: Final = JobState.BUSY
 _REPORTED: Final = JobState.REPORTED
 _COMMITTED: Final = JobState.COMMITTED
 _AWAITING_RELOAD: Final = JobState.AWAITING_RELOAD
-_FITS: Final = Residence.FITS
 _DISCARD: Final = RouteKind.DISCARD
 _SMTP: Final = RouteKind.SMTP
 _LMTP: Final = RouteKind.LMTP
@@ -197,7 +196,7 @@ class Schedule:
         due_ms = recipients[0].next_attempt_ms if len(recipients) == 1 else info.next_attempt_ms
         weight = weight_of(info, recipients)
         stream = (sender_of(info), self._words.of(info))
-        if self._capacity.admit(info, stream, weight, due_ms, now_ms, is_refill=is_refill) is not _FITS:
+        if not self._capacity.admit(info, stream, weight, due_ms, now_ms, is_refill=is_refill):
             return
         item = self._items[info.id] = Item(info, self._memory.routing, word=stream[1])
         queue = self._memory.queue_of(info, recipients[0])
