@@ -23,14 +23,20 @@ class Switch(NamedTuple):
 
 
 SWITCHES: Final = {
-    "front": Switch("smtp/fastpath/_front"),
-    "pipeline": Switch(
-        "delivery/smtp/client.py", "return self.extensions.pipelining and not self._parser.stray", "return False"
-    ),
-    "fastwal": Switch("storage/_fastwal"),
-    "fastapply": Switch("spool/_fastapply"),
-    "fastjobs": Switch("delivery/delivery.py", "if compiled.FAST_JOBS and", "if False and"),
-    "fastready": Switch("cluster/replication/_fastready"),
+    "front": [Switch("smtp/fastpath/_front")],
+    "lane": [
+        Switch("node/mail.py", "self.smtp.use_lane(self._node.lane, self._client)", "pass"),
+        Switch("cluster/node.py", "and proposals.propose_in_lane(", "and False and proposals.propose_in_lane("),
+    ],
+    "pipeline": [
+        Switch(
+            "delivery/smtp/client.py", "return self.extensions.pipelining and not self._parser.stray", "return False"
+        )
+    ],
+    "fastwal": [Switch("storage/_fastwal")],
+    "fastapply": [Switch("spool/_fastapply")],
+    "fastjobs": [Switch("delivery/delivery.py", "if compiled.FAST_JOBS and", "if False and")],
+    "fastready": [Switch("cluster/replication/_fastready")],
 }
 
 _PACKAGE: Final = Path(smtpraft.__file__).parent
@@ -56,7 +62,8 @@ def make_variant(tree: Path, paths: Iterable[str], log_format: str) -> Variant:
     package = tree / "smtpraft"
     shutil.copytree(_PACKAGE, package, ignore=shutil.ignore_patterns("__pycache__", "*.c"))
     for name in paths:
-        _switch_off(package, SWITCHES[name])
+        for switch in SWITCHES[name]:
+            _switch_off(package, switch)
     compileall.compile_dir(package, quiet=1)
     return Variant(_launcher(tree, "smtpraft", log_format), _launcher(tree, "smtpraft.tools.bench.lognode", log_format))
 
