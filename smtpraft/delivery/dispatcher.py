@@ -209,11 +209,11 @@ class Dispatcher:
 
     def is_too_early(self, queue: DestinationQueue, now: float) -> bool:
         """True if the rate limit of `queue` forbids an attempt now. A timer then wakes the queue at the right time."""
-        turn_at = queue.reserve_turn(now)
-        if turn_at <= now:
+        start_at = queue.reserve_start(now)
+        if start_at <= now:
             return False
         if queue not in self._paced:
-            self._paced[queue] = self._loop.call_at(turn_at + 0.001, self._on_paced, queue)
+            self._paced[queue] = self._loop.call_at(start_at + 0.001, self._on_paced, queue)
         return True
 
     def end_pauses(self) -> None:

@@ -97,9 +97,9 @@ def _is_small(size_bytes: int, queue: DestinationQueue) -> bool:
     )
 
 
-def is_turn_over(connection: SmtpConnection, queue: DestinationQueue) -> bool:
+def is_slice_over(connection: SmtpConnection, queue: DestinationQueue) -> bool:
     """True if a connection should take no more jobs: its time slice is over, and another stream waits for its slot."""
-    return connection.site is not None and bool(queue.ready) and connection.site.is_turn_over(queue.ready.count)
+    return connection.site is not None and bool(queue.ready) and connection.site.is_slice_over(queue.ready.count)
 
 
 def must_give_way(connection: SmtpConnection, queue: DestinationQueue) -> bool:
@@ -432,7 +432,7 @@ class Pipeline:
 
     def _taken(self) -> Attempt | None:
         """Take the next due job, prepared for the fast path if possible. Return None if there is none."""
-        job = None if is_turn_over(self._connection, self._queue) else self._source.take(self._queue)
+        job = None if is_slice_over(self._connection, self._queue) else self._source.take(self._queue)
         if job is None:
             return None
         attempt = Attempt(job, self._loop.time())

@@ -25,7 +25,7 @@ from smtpraft.delivery.attempt import (
     Undeliverable,
 )
 from smtpraft.delivery.couriers.attempt_text import AttemptText
-from smtpraft.delivery.couriers.pipeline import Attempt, Pipeline, is_simple, is_turn_over, must_give_way
+from smtpraft.delivery.couriers.pipeline import Attempt, Pipeline, is_simple, is_slice_over, must_give_way
 from smtpraft.delivery.couriers.work_source import INTERNAL_ERROR, KILLED, Answered, WorkSource
 from smtpraft.delivery.fairness import NOTIFICATIONS
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
@@ -99,7 +99,7 @@ class SmtpCourier:
                     for attempt in left:
                         await self._go_on(attempt, connection)
                     continue
-                if connection is not None and is_turn_over(connection, self._queue):
+                if connection is not None and is_slice_over(connection, self._queue):
                     break
                 job = self._source.take(self._queue)
                 if job is not None:

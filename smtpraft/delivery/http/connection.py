@@ -30,7 +30,7 @@ from smtpraft.delivery.http.answers import AnswerParser, result_of
 from smtpraft.delivery.http.request import common_lines, message_lines
 from smtpraft.delivery.pieces import pieces_of
 from smtpraft.delivery.routes import Destination, is_public_address
-from smtpraft.delivery.smtp.client import SEALED_BYTES_MAX, TURN_BYTES, UNSENT_BYTES_MAX, SmtpConnection
+from smtpraft.delivery.smtp.client import SEALED_BYTES_MAX, UNSENT_BYTES_MAX, YIELD_AFTER_BYTES, SmtpConnection
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.session import STARTTLS, Server, Timeouts, password_of
 from smtpraft.delivery.smtp.source import SourceAddresses
@@ -151,7 +151,7 @@ class HttpConnection(SmtpConnection):
         if form.rest is not None:
             self.limit_unsent(UNSENT_BYTES_MAX)
         left_bytes = form.size_bytes
-        since_turn = 0
+        since_yield_bytes = 0
         async with contextlib.aclosing(pieces_of(form)) as pieces:
             async for piece in pieces:
                 left_bytes -= len(piece)
@@ -160,9 +160,9 @@ class HttpConnection(SmtpConnection):
                     continue
                 self.write(unsent)
                 unsent = b""
-                since_turn += len(piece)
-                if since_turn >= TURN_BYTES:
-                    since_turn = 0
+                since_yield_bytes += len(piece)
+                if since_yield_bytes >= YIELD_AFTER_BYTES:
+                    since_yield_bytes = 0
                     await asyncio.sleep(0)
                 if self._paused:
                     await self._flushed(self.timeouts.block_s)

@@ -69,7 +69,7 @@ UNDECIDED_S: Final = 5.0  # how long the operator is not told of an outage that 
 SWEEP_S: Final = 0.1
 MOVE_AGAIN_S: Final = 0.5
 MOVE_MESSAGES: Final = 500  # per command
-NOTED_MAX: Final = 100  # messages per destination that is not stranded yet; the schedule has the others
+WATCHED_MAX: Final = 100  # messages per destination that is not stranded yet; the schedule has the others
 
 
 class Stranded(NamedTuple):
@@ -159,7 +159,7 @@ class Reassigner:
             way.is_hopeless &= way.outage is not None and way.outage.since == queue.outage.since
             way.outage, way.failed_at = queue.outage, way.mail_at
             self._begin_watch(queue, way)
-        if queue in self._stranded or (way.watched_at is not None and len(way.messages) < NOTED_MAX):
+        if queue in self._stranded or (way.watched_at is not None and len(way.messages) < WATCHED_MAX):
             way.messages[info.id] = info
         return not way.is_hopeless
 
@@ -275,9 +275,9 @@ class Reassigner:
         """Return the result of a peer's probe. It is `PENDING` if the peer is too slow or too busy."""
         assert self._peers is not None
         for pause_s in POLL_PAUSES_S:
-            turn_at = max(self._query_at[destination.mx], now := _now())
-            self._query_at[destination.mx] = turn_at + 1 / QUERIES_PER_S
-            await asyncio.sleep(turn_at - now)
+            start_at = max(self._query_at[destination.mx], now := _now())
+            self._query_at[destination.mx] = start_at + 1 / QUERIES_PER_S
+            await asyncio.sleep(start_at - now)
             try:
                 result = await self._peers.ask(peer, PROBE, request)
             except NotReplicated:

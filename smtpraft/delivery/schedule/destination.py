@@ -120,7 +120,7 @@ class DestinationQueue:
         """Overrides `delivery.messages_per_connection`, unless it is 0."""
         self.pace: Pace | None = None
         """The destination's limits. Routes to one relay share them."""
-        self._turn_at: float | None = None
+        self._start_at: float | None = None
         self.strikes = 0
         self.transactions = 0
         """The number of transactions that have ended normally."""
@@ -176,25 +176,25 @@ class DestinationQueue:
 
     def use_pace(self, pace: Pace | None) -> None:
         """Replace the destination's limits, and give up a start time that was reserved under the old limits."""
-        self.pace, self._turn_at = pace, None
+        self.pace, self._start_at = pace, None
 
-    def reserve_turn(self, now: float) -> float:
+    def reserve_start(self, now: float) -> float:
         """Return when the rate limit allows the next attempt.
 
         A time in the future is reserved for this destination, so that destinations with the same `pace` take turns.
         """
-        if self._turn_at is None and self.pace is not None and self.pace.next_at > now:
-            self._turn_at = self.pace.next_at
+        if self._start_at is None and self.pace is not None and self.pace.next_at > now:
+            self._start_at = self.pace.next_at
             self.pace.began(now)
-        return now if self._turn_at is None else self._turn_at
+        return now if self._start_at is None else self._start_at
 
-    def use_turn(self, now: float) -> None:
+    def count_start(self, now: float) -> None:
         """Record that an attempt began, and count it against the rate limit.
 
         A reserved start time was counted when it was reserved. It counts again only if the attempt is so late that the
         next start time has come too.
         """
-        self._turn_at = None
+        self._start_at = None
         if self.pace is not None and self.pace.next_at <= now:
             self.pace.began(now)
 

@@ -59,7 +59,7 @@ log = logging.getLogger("smtpraft.delivery.smtp_client")
 
 RECIPIENTS_PER_TRANSACTION: Final = 50  # as Postfix. RFC 5321 §4.5.3.1.8 asks for 100, but Amazon SES takes only 50
 FINAL_DOT: Final = b".\r\n"
-TURN_BYTES: Final = 1024 * 1024  # yield to the loop after this many bytes, so that heartbeats are not delayed
+YIELD_AFTER_BYTES: Final = 1024 * 1024  # yield to the loop after this many bytes, so that heartbeats are not delayed
 UNSENT_BYTES_MAX: Final = 64 * 1024  # in the kernel, which would take megabytes for each slow server
 CONTACT_POLL_S: Final = 0.02
 TLS_FIRST: Final = 530  # RFC 3207 §4
@@ -312,7 +312,7 @@ class SmtpConnection(OutgoingSession):
         """Send the text, and return its dot-stuffed end, which goes with the dot. None if the server cuts it short."""
         stuffer = DotStuffer()
         left_bytes = form.size_bytes
-        since_turn = 0
+        since_yield_bytes = 0
         last = b""
         async with contextlib.aclosing(pieces_of(form)) as pieces:
             async for piece in pieces:
@@ -323,9 +323,9 @@ class SmtpConnection(OutgoingSession):
                     last = stuffer.block(piece)
                     continue
                 self.write(stuffer.block(piece))
-                since_turn += len(piece)
-                if since_turn >= TURN_BYTES:
-                    since_turn = 0
+                since_yield_bytes += len(piece)
+                if since_yield_bytes >= YIELD_AFTER_BYTES:
+                    since_yield_bytes = 0
                     await asyncio.sleep(0)
                     _check(transaction)
                 if self._paused:

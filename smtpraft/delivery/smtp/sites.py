@@ -11,7 +11,7 @@ once a server refuses a session while it serves none of ours, its limit grows by
 it is full again.
 
 A destination that finds its site or its server full waits, and is called back when one of its streams has the turn. A
-stream keeps busy connections for a time slice of `TURN_S`, and then gives way to a stream that waits. If a whole site
+stream keeps busy connections for a time slice of `SLICE_S`, and then gives way to a stream that waits. If a whole site
 stays silent, all waiting destinations get that failure, so that they need not each wait for the same timeouts.
 """
 
@@ -38,7 +38,7 @@ T = TypeVar("T")
 CONNECTIONS_INITIAL: Final = 5
 CONNECTIONS_MAX: Final = 20
 RESERVED_S: Final = 5.0  # how long a slot is reserved for a destination that was called back
-TURN_S: Final = 0.5  # the time slice: how long busy or reserved connections may keep all slots from another stream
+SLICE_S: Final = 0.5  # the time slice: how long busy or reserved connections may keep all slots from another stream
 LATE_MAX: Final = 100  # destinations of a site that have missed a reserved slot, and keep their place once
 SESSIONS_PER_RAISE: Final = 10  # a full server is offered one more connection after this many sessions
 OPENING_WAIT_S: Final = 5.0  # how long a refused destination waits to see whether a server accepts older connections
@@ -77,7 +77,7 @@ class Site:
         self._most = most
         self._waiting: dict[Hashable, Callable[[], bool]] = {}
         self._fair_queue: FairQueue[Hashable] = FairQueue()
-        self._turn_ends_at = 0.0
+        self._slice_ends_at = 0.0
         self._last_stream = _NO_STREAM
         self._reserved: dict[Hashable, float] = {}
         self._late: dict[Hashable, None] = {}  # the destinations that have missed their reserved slot once
@@ -126,9 +126,9 @@ class Site:
         self._late.pop(who, None)
         self.connections += 1
 
-    def is_turn_over(self, is_served: Callable[[str, str], object]) -> bool:
+    def is_slice_over(self, is_served: Callable[[str, str], object]) -> bool:
         """True if a busy connection should close: the time slice is over, and a stream that it does not serve waits."""
-        if not self._waiting or asyncio.get_running_loop().time() < self._turn_ends_at:
+        if not self._waiting or asyncio.get_running_loop().time() < self._slice_ends_at:
             return False
         return not all(is_served(sender, word) for sender, word in self._fair_queue.streams() if sender)
 
@@ -140,8 +140,8 @@ class Site:
         in a row.
         """
         if not self._waiting:
-            self._turn_ends_at = asyncio.get_running_loop().time() + TURN_S
-            asyncio.get_running_loop().call_later(TURN_S, self._wake_idle)
+            self._slice_ends_at = asyncio.get_running_loop().time() + SLICE_S
+            asyncio.get_running_loop().call_later(SLICE_S, self._wake_idle)
         for sender, word in streams or (_NO_STREAM,):
             self._fair_queue.add((sender,), who, word, first=who in self._late)
         self._waiting.setdefault(who, call)
@@ -207,10 +207,10 @@ class Site:
             loop = asyncio.get_running_loop()
             self._reserved[who] = until = loop.time() + RESERVED_S
             if stream != self._last_stream:
-                self._last_stream, self._turn_ends_at = stream, loop.time() + TURN_S
+                self._last_stream, self._slice_ends_at = stream, loop.time() + SLICE_S
             if call():
                 loop.call_later(RESERVED_S, self._expire, who, until)
-                loop.call_later(TURN_S, self._expire_if_wanted, who, until, stream)
+                loop.call_later(SLICE_S, self._expire_if_wanted, who, until, stream)
             else:
                 self._reserved.pop(who, None)
 
@@ -219,7 +219,7 @@ class Site:
         if any(other != stream and other[0] for other in self._fair_queue.streams()):
             self._expire(who, until)
         elif self._reserved.get(who) == until:
-            asyncio.get_running_loop().call_later(TURN_S, self._expire_if_wanted, who, until, stream)
+            asyncio.get_running_loop().call_later(SLICE_S, self._expire_if_wanted, who, until, stream)
 
     def _expire(self, who: Hashable, until: float) -> None:
         if self._reserved.get(who) == until:  # not by the clock: a timer may fire a moment early
@@ -304,9 +304,9 @@ class SiteSlots:
         """True if destinations wait for one of the slots, so that the connection should be closed when it is idle."""
         return self.site.is_wanted or self._servers[0].is_wanted
 
-    def is_turn_over(self, is_served: Callable[[str, str], object]) -> bool:
-        """As `Site.is_turn_over`, for either slot."""
-        return self.site.is_turn_over(is_served) or self._servers[0].is_turn_over(is_served)
+    def is_slice_over(self, is_served: Callable[[str, str], object]) -> bool:
+        """As `Site.is_slice_over`, for either slot."""
+        return self.site.is_slice_over(is_served) or self._servers[0].is_slice_over(is_served)
 
     def when_wanted(self, wake: Callable[[], None]) -> None:
         """Have `wake` called when a destination has waited a while for one of the slots."""

@@ -17,7 +17,7 @@ import msgspec
 from smtpraft.delivery.attempt import OutgoingMail, RecipientResult, RemoteHost
 from smtpraft.delivery.content.text import Form
 from smtpraft.delivery.couriers.attempt_text import AttemptText
-from smtpraft.delivery.couriers.pipeline import Attempt, is_simple, is_turn_over
+from smtpraft.delivery.couriers.pipeline import Attempt, is_simple, is_slice_over
 from smtpraft.delivery.couriers.smtp import SmtpCourier
 from smtpraft.delivery.couriers.work_source import Answered, WorkSource
 from smtpraft.delivery.schedule.destination import DestinationQueue, Job
@@ -222,7 +222,7 @@ class RemotePipeline:
             not self._connection.usable
             or count >= self._offered_max
             or (count > 1 and not self._is_quick)
-            or is_turn_over(self._connection, queue)
+            or is_slice_over(self._connection, queue)
             or (count and len(queue.ready) < queue.connections)
         ):
             return None
@@ -289,7 +289,7 @@ class RemoteSmtpCourier(SmtpCourier):
     async def _run_pipeline(self, connection: SmtpConnection) -> list[Attempt]:
         assert isinstance(connection, RemoteConnection)
         while connection.usable and connection.allows_fast_path and not self._source.draining:
-            if is_turn_over(connection, self._queue):
+            if is_slice_over(connection, self._queue):
                 break
             job = self._source.take(self._queue)
             if job is None:
