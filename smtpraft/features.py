@@ -96,3 +96,5 @@ class Feature:
     """A route may lead to a program, by `http://` or `https://`."""
     SIGNED_FEEDBACK: Final = 8
     """DKIM signatures cover the fields for complaint reports. An older node could not renew such a signature."""
+    HOLD_MARKS: Final = 8
+    """HOLD marks a message that is quarantined, kept or notifying: see `FLAG_ON_HOLD` in `spool/commands.py`."""

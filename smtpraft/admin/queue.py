@@ -40,7 +40,7 @@ from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
 from smtpraft.spool.database.listing import Listing
 from smtpraft.spool.history.scanning import NEWEST, Position
 from smtpraft.spool.history.search import RESULTS_MAX, MailSearch
-from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery, why_skipped
+from smtpraft.spool.selection import MARKABLE, STATES_IN_QUEUE, MailQuery, why_skipped
 from smtpraft.spool.types import (
     NO_SUMMARY,
     NUMBER_END,
@@ -149,6 +149,10 @@ class QueueChangeView(Struct):
     matched: Annotated[int, doc("With `filter` or `dry_run`: the messages that were selected.")] | UnsetType = UNSET
     skipped: Annotated[int, doc("A release with `filter`: the matched messages that stay held.")] | UnsetType = UNSET
     skipped_as: Annotated[dict[str, int], doc("Their numbers by `held_as`.")] | UnsetType = UNSET
+    unmarked: (
+        Annotated[int, doc("A hold below level 8: the selected messages that `helpdesk` can still release.")]
+        | UnsetType
+    ) = UNSET
 
 
 class MessagePageView(Struct):
@@ -294,8 +298,32 @@ class QueueHandlers(Handlers):
 
     @post("/v1/queue/hold", errors=(409,), timeout_s=None)
     async def hold_messages(self, body: _Selection) -> QueueChangeView:
-        """Hold messages: they are not delivered until they are released."""
-        return await self._change("hold", commands.HOLD, body)
+        """Hold messages: they are not delivered until they are released.
+
+        A quarantined or kept message stays so, and expires as before. From level 8 it gets the mark `on_hold`, so that
+        `helpdesk` cannot release it.
+        """
+        is_marking = self._client.marks_holds
+        view = await self._change("hold", commands.HOLD, body)
+        is_last_piece = not view.next
+        if not is_marking and is_last_piece and (count := await self._count_markable(body)):
+            view.unmarked = count
+        return view
+
+    async def _count_markable(self, body: QueueChangeRequest) -> int:
+        """Return the number of quarantined and kept messages that a change selects, in all its pieces."""
+        if body.ids is not UNSET:
+            async with asyncio.timeout(ANSWER_S):
+                ids, _ = await self._split_known(body.ids)
+                reasons = await self._client.hold_reasons([number_of(message) for message in ids])
+            return sum(reason in MARKABLE for reason, _ in reasons.values())
+        wanted = _ALL if body.filter is UNSET else await self._for_queue(_filter_of(body.filter))
+        count = 0
+        for state in ("quarantined", "kept"):
+            if wanted.state in ("", "held", state):
+                async for numbers, _ in self._select(replace(wanted, state=state), 0, NUMBER_END):
+                    count += len(numbers)
+        return count
 
     @post("/v1/queue/release", errors=(409,), timeout_s=None)
     async def release_messages(self, request: web.Request, body: _Selection) -> QueueChangeView:
@@ -303,7 +331,8 @@ class QueueHandlers(Handlers):
 
         A kept message goes to the recipients that failed. A `filter` skips quarantined and poison messages unless its
         `state` names them, and those of a disabled login unless it has `user`. `ids` and `all` release any.
-        `helpdesk` may name up to 100 `ids`, of quarantined or kept mail that no disabled login has sent.
+        `helpdesk` may name up to 100 `ids`, of quarantined or kept mail that no disabled login has sent, and that no
+        operator has held.
         """
         return await self._change("release", commands.RELEASE, body, is_helpdesk=caller_of(request).role == HELPDESK)
 
@@ -363,12 +392,19 @@ class QueueHandlers(Handlers):
 
     async def _check_helpdesk_may_release(self, ids: list[MessageId]) -> None:
         """Raise ApiError if one of the messages is poison, a thief's, or held by an operator."""
-        reasons = await self._client.hold_reasons([number_of(message) for message in ids])
-        for number, (reason, is_user_disabled) in reasons.items():
-            why = "disabled" if reason and is_user_disabled else reason
-            if why not in (None, "quarantined", "kept", "notifying"):
-                text = f"nothing was released: {id_of_number(number)} is held as `{why}`"
-                raise ApiError(403, f"{text}, and the role helpdesk may release only quarantined and kept mail")
+        numbers = [number_of(message) for message in ids]
+        on_hold = await self._client.on_hold(numbers)
+        for number, (reason, is_user_disabled) in (await self._client.hold_reasons(numbers)).items():
+            if reason is None:
+                continue
+            why = "disabled" if is_user_disabled else reason
+            text = f"nothing was released: {id_of_number(number)} is held"
+            if why not in MARKABLE:
+                raise ApiError(
+                    403, f"{text} as `{why}`, and the role helpdesk may release only quarantined and kept mail"
+                )
+            if number in on_hold:
+                raise ApiError(403, f"{text} by an operator, so only an operator can release it")
 
     async def _change_all(self, action: str, op: int, body: QueueChangeRequest) -> QueueChangeView:
         after, through = _position("after", body.after), _position("through", body.through)

@@ -69,6 +69,10 @@ class MessageView(Struct):
         str | None,
         doc("Why it is held: `operator`, `quarantined`, `poison`, a `disabled` login, `kept`, or `notifying`."),
     ]
+    on_hold: Annotated[
+        bool,
+        doc("True if an operator has held this quarantined or kept message, so that `helpdesk` cannot release it."),
+    ]
     is_user_disabled: Annotated[bool, doc("True if the login that sent it is disabled.")]
     owner: Annotated[str, doc("The node that delivers the message.")]
     epoch: Annotated[int, doc("The log index at which that node became the owner.")]

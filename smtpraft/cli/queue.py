@@ -35,6 +35,7 @@ from smtpraft.admin.client.api import ApiClient, Json, JsonValue, warn_stale
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import as_json, print_json, print_rows, printable, write_content
 from smtpraft.cli.parser.options import age_s
+from smtpraft.features import Feature
 
 _HEADER: Final = "-Queue ID-    --Size-- ----Arrival Time---- -Sender/Recipient-------"
 _OPEN: Final = ("queued", "deferred")
@@ -249,6 +250,8 @@ def show(client: ApiClient, arguments: Namespace) -> int:
             print(f"{key}: {'-' if message.get(key) is None else message[key]}")
         if held_as := message.get("held_as"):
             print(f"held_as: {printable(str(held_as))}{f' ({_NOTIFYING})' if held_as == 'notifying' else ''}")
+        if message.get("on_hold"):
+            print("on_hold: yes (the help desk cannot release it)")
         print(f"arrival_time: {_when(message['arrival_time'])}")
         print(f"sender: {printable(str(message['sender']))}")
         for name in filter(message.get, _SUMMARY):
@@ -315,6 +318,13 @@ def change(client: ApiClient, arguments: Namespace) -> int:
         changed = facts.get("changed")
         print(f"{_DONE[action]}: {changed} message{'' if changed == 1 else 's'}")
         _report_skipped(_skipped_as(facts), sys.stdout)
+    if unmarked := facts.get("unmarked"):
+        print(
+            f"smtpraft: the help desk can still release {unmarked} quarantined or kept message"
+            f"{'' if unmarked == 1 else 's'}. Holding such mail needs level {Feature.HOLD_MARKS}: "
+            "finish the upgrade, and run this command again",
+            file=sys.stderr,
+        )
     return _report_unknown(_list(facts, "unknown"))
 
 
@@ -424,13 +434,16 @@ def _releasable(messages: Iterable[Json], filters: dict[str, str], skipped: Coun
 
 def _change_these(client: ApiClient, action: str, ids: Sequence[str]) -> Json:
     checked: list[JsonValue] = [_checked_id(text) for text in ids]
-    changed = 0
+    changed = unmarked = 0
     unknown: list[JsonValue] = []
     for at in range(0, len(checked), IDS_PER_REQUEST):
         facts = _request_change(client, action, {"ids": checked[at : at + IDS_PER_REQUEST]}, changed)
         changed += _count(facts)
         unknown += _list(facts, "unknown")
-    return {"action": action, "changed": changed, "unknown": unknown}
+        if isinstance(count := facts.get("unmarked"), int):
+            unmarked += count
+    result: Json = {"action": action, "changed": changed, "unknown": unknown}
+    return result | ({"unmarked": unmarked} if unmarked else {})
 
 
 def _change_all(client: ApiClient, action: str, filters: dict[str, str]) -> Json:
@@ -444,6 +457,8 @@ def _change_all(client: ApiClient, action: str, filters: dict[str, str]) -> Json
         skipped.update(_skipped_as(facts))
         if not facts.get("next"):
             result: Json = {"action": action, "changed": changed, "unknown": []}
+            if "unmarked" in facts:
+                result["unmarked"] = facts["unmarked"]
             return result | ({"skipped": skipped.total(), "skipped_as": {**skipped}} if "skipped" in facts else {})
         asked |= {"after": facts["next"], "through": facts["through"]}
         if sys.stderr is not None and sys.stderr.isatty():

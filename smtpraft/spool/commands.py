@@ -121,6 +121,11 @@ FLAG_NO_REPLY: Final = 1024  # `Outcome.is_no_reply`; also of its notification
 FLAG_LOOP: Final = 2048  # `Outcome.is_loop`
 FLAG_KEYED: Final = 4096  # of a message: it got a row in table `fingerprints`
 FLAG_SILENCED: Final = 8192  # `Outcome.is_silenced`; older releases ignore it
+FLAG_ON_HOLD: Final = 16384
+"""Of a quarantined, kept or notifying message: an operator has held it too, so the help desk may not release it.
+
+The mark changes nothing else. The message expires as before, and a release by filter treats it as before.
+"""
 FLAGS_FROM_CLIENT: Final = FLAG_SMTPUTF8 | FLAG_8BITMIME
 
 STATES: Final = tuple(RecipientState)

@@ -35,6 +35,7 @@ from smtpraft.spool.commands import (
     FLAG_KEYED,
     FLAG_LOOP,
     FLAG_NO_REPLY,
+    FLAG_ON_HOLD,
     FLAG_OWN,
     FLAG_ROUTINE,
     FLAG_SMTPUTF8,
@@ -642,6 +643,8 @@ class Queue:
             self._change(message, changed)
             if ours:
                 changes.flushed[number] = None
+        elif op == HOLD and message.held:
+            return item.level >= Feature.HOLD_MARKS and self._mark_on_hold(message)
         else:
             assert op in (HOLD, RELEASE), f"op {op}"
             held = int(op == HOLD)
@@ -652,6 +655,8 @@ class Queue:
                 message.change_custody(released_ms=self.now_ms)
                 changes.done.pop(number, None)
             message.held = held
+            if item.level >= Feature.HOLD_MARKS:
+                message.flags &= ~FLAG_ON_HOLD
             self.has_released |= not held
             was_quarantined = item.level >= Feature.QUARANTINE_ENDS and message.is_quarantined
             self._change(message, message.end_quarantine() if was_quarantined else ())
@@ -659,6 +664,15 @@ class Queue:
                 (changes.held if held else changes.released)[number] = None
                 (changes.released if held else changes.held).pop(number, None)
         self.counters.add(message)
+        return True
+
+    def _mark_on_hold(self, message: QueuedMessage) -> bool:
+        """Set `FLAG_ON_HOLD` on a held message that the help desk could release. Return True if the message changed."""
+        takes_mark = message.is_quarantined or message.held in (HELD_AS_KEPT, HELD_AS_NOTIFYING)
+        if not takes_mark or message.flags & FLAG_ON_HOLD:
+            return False
+        message.flags |= FLAG_ON_HOLD
+        self._change(message, ())
         return True
 
     def _hold_poison(self, item: Command, header: PoisonHeader) -> tuple[object, bytes]:

@@ -11,6 +11,10 @@ _QUEUE_STATES: Final = ("waiting", "queued", "deferred", "held", "quarantined", 
 _ID: Final = "00000000N000"
 _DOMAIN: Final = "mail from this domain, and also mail to it"
 _DOMAIN_TO_DELETE: Final = "mail to this domain; refused if mail from it matches too"
+_HOLD: Final = (
+    "A held message does not expire. Quarantined or kept mail stays so, and expires as before; the hold only stops the "
+    "help desk from releasing it. To stop future mail too, use `smtpraft queue suspend`."
+)
 _RELEASE: Final = (
     "A domain or filter skips quarantined and poison messages, unless --state names them. A deferred message then "
     "waits for its next retry; `smtpraft queue flush` tries it now."
@@ -134,7 +138,7 @@ def _add_changes(actions: Commands) -> None:
         (
             "hold",
             "keep messages until they are released, like postsuper -h",
-            "A held message does not expire. To stop future mail too, use `smtpraft queue suspend`.",
+            _HOLD,
             [f"smtpraft queue hold {_ID}", "smtpraft queue hold --sender ann@example.org"],
         ),
         (

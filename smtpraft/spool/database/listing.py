@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 import apsw
 import msgspec
 
-from smtpraft.spool.commands import FLAG_BOUNCE, STATES
+from smtpraft.spool.commands import FLAG_BOUNCE, FLAG_ON_HOLD, STATES
 from smtpraft.spool.message import HELD_AS_POISON
 from smtpraft.spool.records import disabled_logins
-from smtpraft.spool.selection import IS_QUARANTINED, hold_reason
+from smtpraft.spool.selection import IS_QUARANTINED, MARKABLE, hold_reason
 from smtpraft.spool.types import ORDINAL_BITS, MessageId, id_of_number
 
 _OPEN_BELOW: Final = next(number for number, state in enumerate(STATES) if state.final)
@@ -105,13 +105,15 @@ def _message(
     recipient_count: int,
     recipients: str,
 ) -> bytes:
+    held_as = hold_reason(held, is_quarantined, user, disabled)
     text = msgspec.json.encode(
         {
             "id": id_of_number(number),
             "index": number >> ORDINAL_BITS,
             "state": "held" if held else "deferred" if due_ms else "queued",
             "is_poison": held == HELD_AS_POISON,
-            "held_as": hold_reason(held, is_quarantined, user, disabled),
+            "held_as": held_as,
+            "on_hold": held_as in MARKABLE and flags & FLAG_ON_HOLD != 0,
             "is_user_disabled": user in disabled,
             "owner": owner,
             "epoch": epoch,

@@ -18,6 +18,7 @@ import apsw
 import msgspec
 
 from smtpraft.runtime.threads import started_pool
+from smtpraft.spool.commands import FLAG_ON_HOLD
 from smtpraft.spool.database.listing import read_listing
 from smtpraft.spool.database.revisions import Revision, read_next_text, read_revisions
 from smtpraft.spool.database.scrub import Place, check_piece
@@ -309,6 +310,16 @@ class Reader:
             number: (hold_reason(held, quarantined, user, disabled), user in disabled)
             for number, held, quarantined, user in rows
         }
+
+    @_verified
+    def on_hold(self, numbers: Sequence[int]) -> set[int]:
+        """Return those of the given messages that have `FLAG_ON_HOLD`."""
+        assert self._connection is not None, "the reader is open"
+        rows: list[tuple[Any, ...]] = self._connection.execute(
+            f"SELECT id FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND flags & {FLAG_ON_HOLD}",
+            (msgspec.json.encode(numbers).decode(),),
+        ).fetchall()
+        return {number for (number,) in rows}
 
     @_verified
     def oldest_waiting(self, after: int) -> tuple[int | None, int | None]:
