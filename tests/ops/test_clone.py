@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from tests.manual import CLONE, PLAY, README, ROOT, read, to_type
+from tests.manual import IN_A_CLONE, PLAY, README, ROOT, read, to_type
 from tests.rig.playground import play
 from tests.rig.programs import fetching, needed
 
@@ -47,10 +47,12 @@ def tried(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
     needed("git", "git")
     needed("make", "make")
     directory = tmp_path_factory.mktemp("clone")
-    (block,) = (block for block in to_type(README) if block.startswith(CLONE))
-    assert block in to_type("getting-started.md", PLAY)
-    play(["bash", "-ec", block.replace("URL", shlex.quote(str(ROOT)))], directory, environment(), start_s=300)
-    printed = shell("make demo\nmake test", directory / "smtpraft", TESTS="tests/unit/test_manual.py")
+    shell(f"git clone -q {shlex.quote(str(ROOT))} smtpraft", directory)
+    (block,) = (block for block in to_type(README) if block.startswith(IN_A_CLONE))
+    first, _, others = block.partition("\n")
+    assert f"{IN_A_CLONE}\n" in to_type("getting-started.md", PLAY)
+    play(["bash", "-ec", f"cd smtpraft\n{first}"], directory, environment(), start_s=300)
+    printed = shell(others, directory / "smtpraft", TESTS="tests/unit/test_manual.py")
     return directory / "smtpraft", printed
 
 
