@@ -43,11 +43,11 @@ CLIENTS: Final = {
     "smtplib": (sys.executable, ""),
     "msmtp": ("sh", ""),
     "nodemailer": ("node", "/usr/share/nodejs/nodemailer"),
-    "PHPMailer": ("php", "/usr/share/php/libphp-phpmailer/autoload.php"),
-    "Symfony": ("php", "/usr/share/php/Symfony/Component/Mailer/autoload.php"),
+    "phpmailer": ("php", "/usr/share/php/libphp-phpmailer/autoload.php"),
+    "symfony": ("php", "/usr/share/php/Symfony/Component/Mailer/autoload.php"),
     "relayhost": ("", ""),
 }
-"""By a word of its example: the interpreter, and the library."""
+"""By a word of its example's file name, or of its block in the page: the interpreter, and the library."""
 KEY: Final = b"Idempotency-Key: invoice-4711\r\n"
 INVOICE: Final = KEY + b"From: shop@example.org\r\nSubject: Invoice 4711\r\n\r\nThank you.\r\n"
 LOGIN, PASSWORD = "shop@example.org", "a long password"
@@ -55,8 +55,10 @@ FAULTS: Final = {"connect": "421 4.3.0 No majority", "mail": "451 4.3.0 No major
 
 
 def example(word: str, port: int) -> str:
-    """Return a client's block. Its nodes are 127.0.0.2, 127.0.0.3 and 127.0.0.1, in this order."""
-    (text,) = (x.text for x in blocks(PAGE) if x.section == "Addresses and timeouts" and word in x.text)
+    """Return a client's example. Its nodes are 127.0.0.2, 127.0.0.3 and 127.0.0.1, in this order."""
+    in_files = (path.read_text() for path in ROOT.glob(f"docs/examples/clients/with_{word}.*"))
+    in_page = (x.text for x in blocks(PAGE) if x.section == "Addresses and timeouts" and word in x.text)
+    (text,) = (*in_files, *in_page)
     text = re.sub(r"10\.0\.0\.(\d)", lambda found: f"127.0.0.{int(found[1]) % 3 + 1}", text)
     return re.sub(r"\b25\b", str(port), text)
 
@@ -86,9 +88,10 @@ async def exit_status(word: str, port: int, directory: Path) -> int:
     if library and not await asyncio.to_thread(os.path.exists, library):
         missing(f"{library} is not installed: make test-deps GROUP=ops")
     (directory / "invoice.eml").write_bytes(INVOICE)
-    (directory / "example").write_text(
-        (f"<?php require '{library}';\n" if program == "php" else "") + example(word, port)
-    )
+    (directory / "example").write_text(example(word, port))
+    if program == "php":  # Debian's library stands in for the one that Composer installs
+        (directory / "vendor").mkdir()
+        (directory / "vendor/autoload.php").write_text(f"<?php require '{library}';\n")
     async with shell(f"{program} example", directory) as process:
         return await process.wait()
 
