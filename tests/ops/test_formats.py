@@ -42,7 +42,7 @@ WRITERS = {
     "730a73f6": "level 6, commands 7, queue 5",
     "fff210f0": "level 7, commands 9; the first last-deliveries.json and erasure.json",
 }
-"""Among them are all that the table in docs/reliability.md names."""
+"""Among them are all that the table in release/README.md names."""
 ALIAS = {"name": "sales@example.org", "targets": ["ann@y.example"]}
 
 
@@ -180,7 +180,7 @@ async def waits(stage: Stage, node: DemoNode) -> bool:
 
 
 def test_the_table_of_formats_names_one_commit_that_runs_here_for_each_version() -> None:
-    section = (ROOT / "docs" / "reliability.md").read_text().partition("## Stored formats")[2].partition("\n## ")[0]
+    section = (ROOT / "release" / "README.md").read_text().partition("## Stored formats")[2].partition("\n## ")[0]
     rows = [line.split("|") for line in section.splitlines() if line.startswith("|")][2:]
     assert rows
     for row in (row for row in rows if not row[3].startswith(" this release")):

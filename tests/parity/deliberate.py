@@ -1,4 +1,4 @@
-"""The intended differences from Postfix. Each is one row of the table in docs/from-postfix.md, which says why."""
+"""The intended differences from Postfix. Each is one row of the table in docs/postfix.md, which says why."""
 
 from __future__ import annotations
 

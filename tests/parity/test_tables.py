@@ -12,7 +12,7 @@ from .deliberate import DELIBERATE
 from .fates import Difference, Fate, State, difference
 from .situations import SITUATIONS
 
-MANUAL: Final = Path(__file__).parents[2] / "docs" / "from-postfix.md"
+MANUAL: Final = Path(__file__).parents[2] / "docs" / "postfix.md"
 METHOD: Final = Path(__file__).parents[1] / "README.md"
 DELIVERED: Final = Fate(State.DELIVERED, 1, ("a",))
 DEFERRED: Final = Fate(State.DEFERRED, 3, ())

@@ -69,7 +69,7 @@ def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) 
     found.values["smtpraft.real.no-key.cpu_us"] = [1.0]
     document.write(page, found, [check_target(row, found) for row in rows()])
     assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\|$", page.read_text("utf-8"), re.MULTILINE)
-    assert "| `mx` | 3.1 | 1.5 | 0.8 |" in re.sub(" +", " ", page.read_text("utf-8"))
+    assert "| `mx` | 3.1 | 1.5 | 0.8 |" in re.sub(" +", " ", (tmp_path / document.DETAILS).read_text("utf-8"))
     assert "| 2 | 0 | 610 | 49 | 3,100 |" in re.sub(" +", " ", page.with_name("scaling.md").read_text("utf-8"))
     assert "80 (10 to 90)" in (tmp_path / document.DETAILS).read_text("utf-8")
     speed = re.sub(" +", " ", readme.read_text("utf-8"))
