@@ -18,7 +18,7 @@ from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.postfix import ALIASES, equivalents
 from smtpraft.cli.reference import grammar
 from smtpraft.cli.sendmail import options as sendmail_options
-from tests.manual import CLONE, MOVED, PAGES, README, ROOT, TYPED_BY, blocks, prose, read, sections, to_type
+from tests.manual import IN_A_CLONE, MOVED, PAGES, README, ROOT, TYPED_BY, blocks, prose, read, sections, to_type
 
 pytestmark = pytest.mark.skipif(not (ROOT / "Makefile").exists(), reason="not in a tree of the source")
 
@@ -28,8 +28,18 @@ A_COMMAND: Final = re.compile(
     r"^(?:\$ |(?:smtpraft|make|curl|openssl|docker|kubectl|systemctl|apt-get|python3?) )", re.MULTILINE
 )
 LANGUAGES: Final = {"sh", "text", "toml", "python", "js", "php", "ruby", "nginx", "{toctree}"}
-FORMATS: Final = re.compile(r"\n\| Format \| Version \|.*?(?:\n\n|\Z)", re.DOTALL)
 OURS: Final = re.compile(r"(?:^ *|\| |\$\(|until |-- |exec node |--rm )smtpraft +([^#;|)\n]*)", re.MULTILINE)
+RELEASED_ANCHORS: Final = {
+    "certificates.md": "certificates-by-acme dane source-address",
+    "filters.md": "block-lists greylist handlers limits milters options-of-a-filter spf-dkim-and-dmarc "
+    "the-senders-domain when-a-filter-fails",
+    "operations.md": "access-to-key-files back-up behind-a-load-balancer",
+    "people.md": "logins-without-the-domain who-may-send-as-whom",
+    "queue.md": "disk-space double-bounces notifications personal-data quarantine",
+    "relay.md": "clients-with-faulty-smtp",
+    "scaling.md": "timeouts workers",
+}
+"""The headings that released programs name in their messages, or in the descriptions of their settings."""
 
 
 def files_in(*folders: str) -> list[Path]:
@@ -59,9 +69,9 @@ def test_each_shell_block_is_typed_by_a_test_or_has_a_reason() -> None:
 
 
 def test_the_other_commands_of_the_readme_are_typed_from_the_pages() -> None:
-    others = command_lines(block for block in to_type(README) if not block.startswith(CLONE))
+    others = command_lines(block for block in to_type(README) if not block.startswith(IN_A_CLONE))
     assert others
-    assert others <= command_lines([*to_type("getting-started.md"), *to_type("domain.md")])
+    assert others <= command_lines([*to_type("getting-started.md"), *to_type("relay.md")])
 
 
 def test_the_only_reason_not_to_type_a_block_is_a_machine_that_tests_lack() -> None:
@@ -155,8 +165,9 @@ def test_no_message_names_a_page_by_its_path() -> None:
             assert not [text for text in texts if re.search(r"\w\.md\b", text)], file
 
 
-def test_the_heading_that_a_released_message_names_exists() -> None:
-    assert "access-to-key-files" in anchors(ROOT / "docs/operations.md")
+@pytest.mark.parametrize("page", RELEASED_ANCHORS)
+def test_the_headings_that_a_release_names_still_exist(page: str) -> None:
+    assert set(RELEASED_ANCHORS[page].split()) <= anchors(ROOT / "docs" / page)
 
 
 def test_no_runbook_deletes_a_data_directory() -> None:
@@ -171,9 +182,10 @@ def test_the_readme_links_every_page() -> None:
 
 def test_the_source_files_that_the_design_and_the_list_of_tests_name_exist() -> None:
     folders = ("", "smtpraft", "smtpraft/cluster", "tests", "tests/unit/cluster")
+    pages = ("design.md", "internals.md", "reliability.md", "../CONTRIBUTING.md", "../tests/README.md")
     missing = {
         path
-        for page in ("design.md", "reliability.md", "../CONTRIBUTING.md", "../tests/README.md")
+        for page in pages
         for path in re.findall(r"`(?!build/|dist/|site/)(\w+/[\w/.]*)`", prose(page))
         if not any((ROOT / folder / path).exists() for folder in folders)
     }
@@ -181,22 +193,18 @@ def test_the_source_files_that_the_design_and_the_list_of_tests_name_exist() -> 
     assert missing <= {"interaction/", "quorum/", "confchange/"}
 
 
-def test_only_the_table_of_formats_names_commits() -> None:
+def test_no_page_names_a_commit() -> None:
+    """The table of formats in release/README.md does."""
     for page in PAGES:
-        text = FORMATS.sub("", prose(page))
-        assert not re.findall(r"\b(?!ed25519)(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7}\b", text), page
+        assert not re.findall(r"\b(?!ed25519)(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7}\b", prose(page)), page
 
 
-def test_only_the_upgrade_steps_and_the_table_of_formats_name_older_releases() -> None:
+def test_only_the_upgrade_steps_name_older_releases() -> None:
     """The page of figures names the release on which they were measured."""
-    exempt = {"reliability.md": "Stored formats"}
     measured = json.loads((ROOT / "benches/figures.json").read_text())["facts"]["smtpraft"].split()[0]
     for page in set(PAGES) - {"older-releases.md"}:
         text = read(page)
-        if page in exempt:
-            text = re.sub(rf"(?ms)^## {exempt[page]}\n.*?(?=^## |\Z)", "", text)
-        assert not re.findall("69cfb317|6f1245e8|2ee4c895|730a73f6|fff210f0", text), (
-            page
-        )  # these commits have eight digits, like other ids
+        # These commits have eight digits, like other ids.
+        assert not re.findall("69cfb317|6f1245e8|2ee4c895|730a73f6|fff210f0", text), page
         named = set(re.findall(r"(?<![\w.])0\.\d+\.0(?!\.?\d)", text))
         assert named <= {measured if page == "performance.md" else __version__}, page

@@ -11,16 +11,18 @@ import pytest
 from smtpraft.cli import main
 from tests.manual import MOVED, PAGES, README, read
 
-POINTED_TO: Final = {
-    "4d336be": "api metrics operations",
-    "d13857e": "api metrics monitoring",
-    "69cfb317": "certificates configuration containers filters from-postfix monitoring people tasks",
-    "6f1245e8": "commands design index operations relay reliability rules troubleshooting",
-    "2ee4c895": "files settings",
-    "730a73f6": "scaling",
-    "fff210f0": "failures page queue",
+RELEASED_PAGES: Final = {
+    "4d336be": "api configuration containers design getting-started index library metrics operations performance "
+    "reliability runbooks three-machines",
+    "d13857e": "commands distance figures internet monitoring people queue running sendmail",
+    "69cfb317": "certificates domain dovecot-rspamd filters finding-mail from-postfix limits page planted-bugs postfix "
+    "scaling tasks troubleshooting",
+    "6f1245e8": "relay rules",
+    "2ee4c895": "all-limits api-routes files older-releases settings",
+    "730a73f6": "programs",
+    "fff210f0": "failures",
 }
-"""The pages that each release names in its messages, its help, its API description and its files in deploy/."""
+"""The pages that each release has added. Its messages, its help and its files in deploy/ may name any of them."""
 
 
 def printed(capsys: pytest.CaptureFixture[str], *words: str) -> str:
@@ -61,7 +63,11 @@ def test_a_word_of_a_heading_leads_to_its_page(capsys: pytest.CaptureFixture[str
     assert re.search(r"pages on that subject: .*filters", capsys.readouterr().err)
 
 
-@pytest.mark.parametrize("release", POINTED_TO)
-def test_the_pages_that_a_release_points_to_still_exist(release: str, capsys: pytest.CaptureFixture[str]) -> None:
-    for name in POINTED_TO[release].split():
+@pytest.mark.parametrize("release", RELEASED_PAGES)
+def test_each_page_name_of_a_release_still_works(release: str, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in RELEASED_PAGES[release].split():
         assert printed(capsys, f"docs/{name}.md").startswith("# ")
+
+
+def test_a_former_name_leads_to_the_page_that_has_its_subject(capsys: pytest.CaptureFixture[str]) -> None:
+    assert printed(capsys, "runbooks") == printed(capsys, "operations")
