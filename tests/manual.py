@@ -35,7 +35,7 @@ RUNBOOKS: Final = (
     *("A majority is lost for good", "A full disk", "A slow disk", "Change the cluster's secret"),
 )
 """The sections of operations.md that each get a cluster of their own."""
-CLONE: Final = "git clone URL "
+IN_A_CLONE: Final = "make play"
 """The start of the one block of the README that `ops/test_clone.py` types. Its other blocks repeat lines of pages."""
 
 _CLONE: Final = "ops/test_clone.py::test_the_demo_and_the_tests_run_in_a_new_clone"
