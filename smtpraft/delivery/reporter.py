@@ -232,8 +232,8 @@ class Reporter:
         info = job.item.info
         began_ms = self._client.now_ms() - int(seconds * 1000)
         if job.queue.outage is not None:
-            # The mail of a destination that is down is deferred late. If its failures counted for this minute, rule 3
-            # would see a newsletter's dead domains without that newsletter's deliveries.
+            # The mail of a destination that is down is deferred late. If its failures counted for this minute, the
+            # route would seem to be failing: a newsletter's dead domains would count without its deliveries.
             began_ms = info.accepted_ms
         return self._source.deferrals.concluded(job.queue.destination, info, answered, began_ms)
 

@@ -3,16 +3,16 @@
     replies     what a reply is about
     blame       whose fault a broken session is
     records     what has happened on each route
-    deferrals   rules 1 and 2: what is deferred
-    share       rule 3: the share of the recipients that fail
-    waiting     rule 4: the mail that is stuck
-    harm        rule 5: the mail that does not arrive
+    deferrals   what is deferred: a sender's pause, and the limit on returns
+    share       whether a route is failing: the share of the recipients that fail
+    waiting     the mail that is stuck
+    harm        the mail that does not arrive
     troubles    what the operator is told
     tallies     waiting and returned mail by destination, whatever the rules say
 
 *Own* mail is that of a user or a trusted client, and all other clients are *strangers*. A message is *returned* when it
 fails for good.
 
-docs/failures.md states the rules. Rules 3 to 5 change no delivery, except that rule 2 asks whether rule 3 holds. A
-change of a rule must improve the scores of `python -m tests.days`.
+docs/failures.md states the rules. `share`, `waiting` and `harm` change no delivery, except that the limit on returns
+asks whether the route is failing. A change of a rule must improve the scores of `python -m tests.days`.
 """

@@ -1,11 +1,11 @@
 """Decides which mail is deferred although no server has asked for that. No I/O.
 
-Rule 1: all mail is tried when it is due. The only exception: a reply that is known to be about our account pauses its
-sender's mail, for at most a minute.
+All due mail is tried. The only exception: a reply that is known to be about our account pauses its sender's mail,
+for at most a minute.
 
-Rule 2: a relay may refuse ten messages for good between two deliveries. After that, a `5xx` reply only defers the
-message. While rule 3 holds, a `5xx` also defers unless it is known to be about the recipient (`has_recipient_words`). A
-final status (`has_final_status`) always returns the message to its sender.
+The limit on returns: a relay may refuse ten messages for good between two deliveries. After that, a `5xx` reply only
+defers the message. While the route is failing (`share`), a `5xx` also defers unless it is known to be about the
+recipient (`has_recipient_words`). A final status (`has_final_status`) always returns the message to its sender.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ RETURNS_MAX: Final = 10
 
 
 class Deferrals:
-    """Applies rules 1 and 2 to a node's attempts."""
+    """Applies the pauses of senders, and the limit on returns, to a node's attempts."""
 
     def __init__(self, records: RouteRecords, first_retry_s: float) -> None:
         self._records = records
@@ -66,7 +66,7 @@ class Deferrals:
             self._paused_until_ms = self._records.now_ms() + self._pause_ms
         return judged
 
-    # --- Rule 1
+    # --- The pause of a sender
 
     def paused(self, destination: Destination, info: MessageInfo) -> RecipientResult | None:
         """Return the answer to defer a due message with, or None if it is to be tried."""
@@ -86,7 +86,7 @@ class Deferrals:
     def _pause_ms(self) -> int:
         return round(1000 * min(self.first_retry_s, PAUSE_S_MAX))
 
-    # --- Rule 2
+    # --- The limit on returns
 
     def _judged(self, destination: Destination, info: MessageInfo, answer: RecipientResult) -> RecipientResult:
         """Return a `5xx` unchanged, or as a deferral. The checks follow the manual's table, after those in `heard`."""

@@ -1,8 +1,8 @@
-"""Rule 5: mail is *harmed* if it has waited an hour, or was returned within 12 hours, without an excuse. No I/O.
+"""Counts the mail that does not arrive. No I/O.
 
-An *excuse* is an everyday cause, such as a wrong address (`RouteRecords.is_excused`). This module counts the returned
-mail of one route, and `waiting` finds the mail that waits. The node that judges the cluster adds up the counts of all
-nodes.
+Mail is *harmed* if it has waited an hour, or was returned within 12 hours, without an excuse. An *excuse* is an
+everyday cause, such as a wrong address (`RouteRecords.is_excused`). This module counts the returned mail of one route,
+and `waiting` finds the mail that waits. The node that judges the cluster adds up the counts of all nodes.
 """
 
 from __future__ import annotations

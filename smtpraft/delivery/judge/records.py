@@ -39,7 +39,7 @@ class RouteRecord:
     returned: dict[MessageId, DatedAnswer] = field(default_factory=dict)
     """The messages that were returned since the last delivery."""
     spent_returns: dict[MessageId, DatedAnswer] = field(default_factory=dict)
-    """The returned messages that count against rule 2's ten. `Deferrals` adds them; a delivery of own mail clears them.
+    """The messages that count against the limit on returns. `Deferrals` adds them; a delivery of own mail clears them.
     """
     refused_senders: dict[str, DatedAnswer] = field(default_factory=dict)
     """For each sender, the last reply about our account since the sender's last delivery."""
@@ -96,7 +96,7 @@ class RouteRecords:
         return without_tag(info.sender.lower(), TAG_DELIMITER) if self.is_own(info) else STRANGERS
 
     def is_excused(self, destination: Destination, info: MessageInfo, answer: RecipientResult) -> bool:
-        """True for the failures of an ordinary day, which rule 5 does not count."""
+        """True for the failures of an ordinary day, which do not count as harm."""
         is_forwarded = not self.is_own(info) and (destination.mx or self.is_relay(destination))
         is_dead_domain = destination.mx and not answer.code and destination.host not in self.of(destination).reached
         # A relay's vague statuses are an excuse too: Microsoft answers each unknown user with one.
@@ -147,7 +147,7 @@ class RouteRecords:
                 put_bounded(record.refused_senders, sender, DatedAnswer(answer, now_ms), REMEMBERED_MAX)
 
     def returned(self, destination: Destination, info: MessageInfo, answered: Answers) -> None:
-        """Record the refusals of an attempt that rule 2 has left final."""
+        """Record the refusals of an attempt that the limit on returns has left final."""
         if not info.sender:
             return
         record, now_ms = self.of(destination), self.now_ms()
@@ -160,7 +160,7 @@ class RouteRecords:
                 record.harm.note_returned(info.id, answer, now_ms)
 
     def forget_harm(self) -> None:
-        """Stop counting the mail returned so far for rule 5, because an operator has reported a repair."""
+        """Stop counting the mail returned so far as harmed, because an operator has reported a repair."""
         for record in self.by_route.values():
             record.harm.returned.clear()
 

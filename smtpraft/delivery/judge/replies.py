@@ -1,7 +1,8 @@
 """Says what a reply is about, by its status and by known phrases in its text. No state.
 
 The reply's code alone does not tell, and no list of phrases is complete. A reply has *account words* if it is known to
-be about our account, and *recipient words* if it is known to be about the recipient or the message's size.
+be about our account, and *recipient words* if it is known to be about the recipient or the message's size. The manual
+calls these an *account reply* and a *recipient reply*.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Rule 3: a route has a trouble if five messages have failed, and their addresses are a third of all that were tried.
+"""A route is *failing* if five messages have failed, and their addresses are a third of all that were tried.
 
 Failures and deliveries are counted by the minute. The *window* reaches back from now until it covers both five minutes
 and 30 recipients, but at most 24 hours. So a busy route is judged quickly, and a quiet route is judged on enough mail.
@@ -39,12 +39,12 @@ class Counts:
 
     @property
     def is_failing(self) -> bool:
-        """True if rule 3 holds."""
+        """True if the route is failing."""
         return self.messages >= FAILED_MIN and self._is_a_third(self.failed)
 
     @property
     def is_failing_own_mail(self) -> bool:
-        """True if rule 3 holds without the failures of strangers' mail."""
+        """True if the route is failing even without the failures of strangers' mail."""
         return self.own_messages >= FAILED_MIN and self._is_a_third(self.failed_own)
 
     def _is_a_third(self, failed: int) -> bool:

@@ -38,13 +38,13 @@ class RouteTrouble(NamedTuple):
     """Messages, since the last delivery."""
     waiting: int
     share: Counts
-    """The window of rule 3 if that holds, and otherwise zeros."""
+    """The window of `Share` if the route is failing, and otherwise zeros."""
     only_sender: str
     """A sender whose mail was refused because of the account, if the route accepts the mail of other senders."""
 
 
 class HarmedMail(NamedTuple):
-    """The messages that count for rule 5."""
+    """The messages that count as mail that does not arrive."""
 
     waiting: int = 0
     returned: int = 0
@@ -104,8 +104,8 @@ class RouteTroubles:
         now_ms = self._records.now_ms()
         share = record.share.window(now_ms)
         returned = max(record.returned, record.spent_returns, key=len)
-        # Dead domains are normal. So at `mx:`, unless rule 3 holds, only several messages that are stuck for long
-        # count.
+        # Dead domains are normal. So at `mx:`, unless the route is failing, only several messages that are stuck for
+        # long count.
         stuck = waiting.stuck if share.is_failing or not route.mx else Group()
         urgent = waiting.stuck_own if self._records.is_relay(route) else stuck
         short_ago_ms, long_ago_ms = now_ms - STUCK_SHORT_MS, now_ms - STUCK_LONG_MS
@@ -150,7 +150,7 @@ def _unrouted(waiting: Waiting) -> RouteTrouble | None:
 
 
 def _harmed(harm: Harm, aged: Group, now_ms: int) -> HarmedMail:
-    """Return the mail of one route that counts for rule 5. Even one message counts: the nodes' counts are added up."""
+    """Return the harmed mail of one route. Even one message counts: the nodes' counts are added up."""
     harm.expire(now_ms)
     if not harm.is_notable(aged.count):
         return HarmedMail()

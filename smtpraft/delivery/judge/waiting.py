@@ -1,12 +1,12 @@
-"""Rule 4: waiting mail is *stuck* if it was accepted after its route's last delivery, or has no result yet.
+"""Waiting mail is *stuck* if it was accepted after its route's last delivery, or has no result yet.
 
 A stuck message's age counts from its acceptance or from that delivery, whichever is later. The facts come from the
 stored queue, so a restart hides nothing. A *scan* reads all mail of this node. So a backlog on one route can delay the
 report of a trouble on another route, but cannot hide that trouble. Notifications, held mail, suspended destinations and
 mail that we hold back ourselves do not count.
 
-A scan has three more tasks. It tells rule 3 which failed addresses still have mail waiting. It finds the waiting mail
-of rule 5. And it counts, for each destination, all mail that is not held.
+A scan has three more tasks. It tells `share` which failed addresses still have mail waiting. It finds the waiting mail
+that is harmed (`harm`). And it counts, for each destination, all mail that is not held.
 """
 
 from __future__ import annotations
@@ -147,7 +147,8 @@ class WaitingMail:
     def _count(self, info: MessageInfo, recipient: Recipient, destination: Destination) -> None:
         now_ms = self._queue.now_ms()
         is_suspended = destination.name in self._router.suspended
-        if not (is_suspended and destination.mx):  # a relay's failures stay, for rule 2 after it is resumed
+        # A suspended relay's failures stay, because the limit on returns needs them once the relay is resumed.
+        if not (is_suspended and destination.mx):
             self._records.of(destination).share.note_waiting(recipient.address, now_ms)
         if is_suspended or (not recipient.attempts and self._router.holds_back(destination)):
             return

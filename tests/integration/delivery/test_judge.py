@@ -1,4 +1,4 @@
-"""The five rules of docs/failures.md, sentence by sentence. test_days.py and test_combinations.py combine them."""
+"""The rules of docs/failures.md, sentence by sentence. test_days.py and test_combinations.py combine them."""
 
 from __future__ import annotations
 
@@ -320,13 +320,13 @@ async def test_five_stuck_messages_at_mx_are_a_trouble_after_a_restart_too(rig, 
         office.refuse = at_dot("451 4.3.0 Not now")
         await send(office, [SHOP] * 5)
         await office.restart()
-        assert await level(office) == "ok", "the node has forgotten the failures of rule 3"
+        assert await level(office) == "ok", "the node has forgotten that the route was failing"
         await asyncio.sleep(15 * 60)
         assert (await office.status()).headline == "Mail does not reach other domains: 5 messages wait"
 
 
 async def send_among_good_mail(office, count, good=3, **fields):
-    """Send `count` messages that `for_dead` refuses. Good mail follows each, so that neither rule 3 nor 4 holds."""
+    """Send `count` messages that `for_dead` refuses. Good mail follows each: none is stuck, and no route fails."""
     for _ in range(count):
         await send(office, [SHOP], **fields)
         for _ in range(good):
