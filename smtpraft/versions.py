@@ -3,7 +3,7 @@
 Data with a higher version is from a newer release. It is refused with "upgrade this node", and left unchanged. Raise a
 version if an older reader would misinterpret the data, but not if it would merely ignore a new field. A format that the
 nodes share may be written in its new version only from a new level on; see `cluster/base/level.py`.
-`docs/reliability.md` names a commit that writes each version.
+`release/README.md` names a commit that writes each version.
 """
 
 from __future__ import annotations
