@@ -54,6 +54,8 @@ class EnvelopeCopy(msgspec.Struct, array_like=True, gc=False):
     """The addresses that the command concerned, by ordinal."""
     deleted: tuple[int, ...] = ()
     """For a deletion: the ordinals of the recipients that still waited."""
+    hidden: tuple[int, ...] | None = None
+    """The ordinals of the message's hidden copies. None if they are unknown, as in what release 0.6.0 has written."""
 
 
 def encode_copies(copies: Iterable[EnvelopeCopy]) -> bytes:

@@ -291,6 +291,8 @@ class Queue:
         if (copy := copies.get(message.number)) is None:
             envelope_id = "" if message.dsn is None else message.dsn.envelope_id
             copy = copies[message.number] = EnvelopeCopy(message.number, message.sender, message.auth, envelope_id)
+            if message.provenance is not None or message.dsn is None:  # a hidden copy always has a NOTIFY
+                copy.hidden = tuple(sorted(message.copies))
         for ordinal in ordinals:
             copy.recipients[ordinal] = message.recipients[ordinal].address
         return copy
