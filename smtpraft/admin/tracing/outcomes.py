@@ -58,7 +58,7 @@ class OutcomesQuery(Struct, kw_only=True):
 
 
 class OutcomeView(Struct, kw_only=True):
-    """What became of some recipients of a message. The envelope, from `message_id` to `recipients`, can be gone."""
+    """What became of some recipients of a message. The envelope, `message_id` to `hidden_copies`, can be gone."""
 
     id: Annotated[str, doc("`INDEX.PLACE`: unique in the cluster, and the same on every node.")]
     time: Time
@@ -73,6 +73,9 @@ class OutcomeView(Struct, kw_only=True):
     key: Key = None
     user: Annotated[str | None, doc("The login with which the message was sent.")] = None
     recipients: Annotated[list[str] | None, doc("All that had this outcome; null if the envelope is gone.")] = None
+    hidden_copies: Annotated[
+        list[str] | None, doc("Those of `recipients` that a rule or a filter has added in secret; null if unknown.")
+    ] = None
     status: Annotated[str | None, doc("The enhanced status code (RFC 3463).")]
     reply: Annotated[str | None, doc("The server's reply, or our own reason.")]
     server: Annotated[str | None, doc("The server that was tried, as `name[address]`.")]
@@ -110,8 +113,8 @@ class OutcomeHandlers(Handlers):
     async def list_outcomes(self, request: web.Request, query: OutcomesQuery) -> web.StreamResponse:
         """List the results of deliveries after a cursor, oldest first, or wait for the next ones.
 
-        After a 503, send the same cursor again, to any node. The role `outcomes` gets only the events of its login.
-        For that role, an event whose envelope is gone is left out, and sets `gap`.
+        After a 503, send the same cursor again, to any node. The role `outcomes` gets only the events of its login,
+        and never a hidden copy. What may be another login's event, or a hidden copy, is left out too, and sets `gap`.
         """
         wanted = FilterView(sender=query.sender, user=query.user).mail_query(())
         caller, reader = caller_of(request), ""
@@ -157,7 +160,7 @@ class OutcomeHandlers(Handlers):
                 since = max(began, await self._wait_news(request, after or 0, began + query.wait) - _EARLY_S)
             page = await self._feed.read(after, query.limit, since)
             if caller_of(request).role == OUTCOMES:
-                page = _without_unknown_senders(page)
+                page = _for_the_sender(page, wanted)
             pieces = await self._encode(page.events, wanted)
             patience_s = max(query.wait, SKIP_S) if page.has_more else query.wait
             if pieces or page.has_gap or loop.time() >= began + patience_s or _has_left(request):
@@ -200,6 +203,7 @@ class OutcomeHandlers(Handlers):
             view.message_id, view.envelope_id = envelope.message_id or None, envelope.envelope_id or None
             view.header_from, view.key = envelope.header_from or None, envelope.key or None
             view.sender, view.user, view.recipients = envelope.sender, envelope.user or None, envelope.recipients
+            view.hidden_copies = None if envelope.doubtful else envelope.hidden
         return view
 
 
@@ -211,10 +215,21 @@ def _index_of(cursor: str, cluster_id: str) -> int:
     return int(found[2])
 
 
-def _without_unknown_senders(page: FeedPage) -> FeedPage:
-    """Return `page` with a gap in place of the events that could be anybody's."""
-    known = [event for event in page.events if event.envelope is not None]
-    return page._replace(events=known, has_gap=page.has_gap or len(known) < len(page.events))
+def _for_the_sender(page: FeedPage, wanted: MailQuery) -> FeedPage:
+    """Return `page` without hidden copies. A gap stands for what could be a copy, or another login's event."""
+    events, has_gap = [], page.has_gap
+    for event in page.events:
+        envelope = event.envelope
+        if envelope is None:
+            has_gap = True
+        elif not (envelope.hidden or envelope.doubtful):
+            events.append(event)
+        elif _is_wanted(event, wanted):
+            has_gap |= bool(envelope.doubtful)
+            withheld = {*(envelope.hidden or ()), *envelope.doubtful}
+            if recipients := [each for each in envelope.recipients if each not in withheld]:
+                events.append(replace(event, envelope=replace(envelope, recipients=recipients, hidden=[], doubtful=[])))
+    return page._replace(events=events, has_gap=has_gap)
 
 
 def _is_wanted(event: OutcomeEvent, wanted: MailQuery) -> bool:

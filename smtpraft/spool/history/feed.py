@@ -8,7 +8,8 @@ It has no state of its own. A node reads its history, and asks its peers for wha
 
 The envelope of an outcome is an earlier record, and is found by the same rule. It can have left all histories long
 before. So a silent node is not waited for if another has a copy of the envelope (see `history_journal`), or if all
-others have dropped that time by the history's limits.
+others have dropped that time by the history's limits. An envelope from a node of release 0.6.0 does not mark the hidden
+copies, so it is made anew from that node's records.
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ class OutcomeFeed:
         if has_gap and silent:
             raise _unanswered(silent)
         events = list(part.events)
-        lacking = [place for place, event in enumerate(events) if event.envelope is None]
+        lacking = [place for place, event in enumerate(events) if not event.is_complete]
         for at in range(0, len(lacking), TRAILS_PER_REQUEST):
             places = lacking[at : at + TRAILS_PER_REQUEST]
             trails = await self._trails([events[place] for place in places], through, silent)

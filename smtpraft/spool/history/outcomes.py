@@ -2,18 +2,22 @@
 
 Invariant: all nodes make the same outcomes of a log entry, in the same order. Their places are part of the API, as ids.
 A read returns all outcomes of an entry or none, and never passes over an entry that the archive lacks or cannot read.
+
+An envelope says which of its recipients are hidden copies. Some records do not show that: an acceptance from below
+`Feature.PROVENANCE`, and an `EnvelopeCopy` of release 0.6.0. Each recipient that could be a copy is then *doubtful*.
+The first recipient of a message never is, because copies are added at the end.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from smtpraft.spool.commands import ACCEPT
+from smtpraft.spool.commands import ACCEPT, SummaryAcceptHeader
 from smtpraft.spool.history.accepted import blocks_about, header_of, outcomes_of, records_of
 from smtpraft.spool.history.archive import Archive, Span, joined
 from smtpraft.spool.history.story import StoryEvent
@@ -49,6 +53,10 @@ class OutcomeEnvelope(Struct, array_like=True, frozen=True, gc=False):
     """Only those that the outcome is about."""
     header_from: str = ""
     key: str = ""
+    hidden: list[str] | None = None
+    """Those of `recipients` that are hidden copies. None if a node of release 0.6.0 has made this envelope."""
+    doubtful: list[str] = []
+    """Those of `recipients` that may be hidden copies."""
 
 
 class OutcomeEvent(Struct, array_like=True, frozen=True, gc=False):
@@ -70,18 +78,30 @@ class OutcomeEvent(Struct, array_like=True, frozen=True, gc=False):
         """The log index and the message's number, which together have at most one `EnvelopeCopy`."""
         return self.result.index, self.number
 
-    def with_copy(self, copy: EnvelopeCopy) -> OutcomeEvent:
-        """Take the recipients from `copy`, and the rest of the envelope too if the event has none."""
-        recipients = [copy.recipients[each] for each in (copy.deleted if self.is_deletion else self.result.ordinals)]
-        envelope = self.envelope or OutcomeEnvelope("", copy.envelope_id, copy.sender, copy.user, [])
-        return replace(self, envelope=replace(envelope, recipients=recipients))
+    @property
+    def is_complete(self) -> bool:
+        """True if it has an envelope that marks the hidden copies."""
+        return self.envelope is not None and self.envelope.hidden is not None
 
-    def with_envelope(self, acceptance: bytes, finished: Iterable[int] = ()) -> OutcomeEvent:
-        """Add the envelope in the header of an ACCEPT record. A deletion is not about the ordinals in `finished`."""
-        header, ordinals = header_of(acceptance), self.result.ordinals
-        if self.is_deletion:
-            ordinals = tuple(sorted(set(range(len(header.recipients))).difference(finished)))
+    def with_copy(self, copy: EnvelopeCopy) -> OutcomeEvent:
+        """Add the envelope in `copy`, for lack of the acceptance."""
+        ordinals = copy.deleted if self.is_deletion else self.result.ordinals
+        recipients = [copy.recipients[ordinal] for ordinal in ordinals]
+        copies = frozenset(copy.hidden or ())
+        hidden = [copy.recipients[ordinal] for ordinal in ordinals if ordinal in copies]
+        doubtful = [copy.recipients[ordinal] for ordinal in ordinals if ordinal > 0] if copy.hidden is None else []
+        envelope = self.envelope or OutcomeEnvelope("", copy.envelope_id, copy.sender, copy.user, [])
+        return replace(self, envelope=replace(envelope, recipients=recipients, hidden=hidden, doubtful=doubtful))
+
+    def with_envelope(self, header: SummaryAcceptHeader, ordinals: Sequence[int]) -> OutcomeEvent:
+        """Add the envelope in the header of an ACCEPT record, with the recipients `ordinals`."""
         recipients = [header.recipients[ordinal] for ordinal in ordinals]
+        hidden, doubtful = list[str](), list[str]()
+        if header.provenance is not None:
+            copies = frozenset(header.provenance.copies)
+            hidden = [header.recipients[ordinal] for ordinal in ordinals if ordinal in copies]
+        elif header.dsn is not None:  # a copy has NOTIFY=NEVER, but a client may have written that too
+            doubtful = [header.recipients[each] for each in ordinals if each > 0 and header.dsn.notify(each) == "NEVER"]
         envelope_id = "" if header.dsn is None else header.dsn.envelope_id
         envelope = OutcomeEnvelope(
             header.message_id,
@@ -91,6 +111,8 @@ class OutcomeEvent(Struct, array_like=True, frozen=True, gc=False):
             recipients,
             header.summary.header_from,
             header.summary.key,
+            hidden,
+            doubtful,
         )
         return replace(self, envelope=envelope)
 
@@ -130,7 +152,9 @@ class Trails(Struct):
     def add(self, other: Trails) -> None:
         """Add the records that another node has."""
         self.acceptances |= other.acceptances
-        self.copies |= other.copies
+        for key, copy in other.copies.items():
+            if copy.hidden is not None or key not in self.copies:
+                self.copies[key] = copy
         for number, turns in other.turns.items():
             self.turns.setdefault(number, set()).update(turns)
         self.spans = joined([*self.spans, *other.spans])
@@ -146,13 +170,22 @@ class Trails(Struct):
 
     def completed(self, event: OutcomeEvent) -> OutcomeEvent:
         """Return `event` with its envelope, if that is known."""
-        if (acceptance := self.acceptances.get(event.number)) is not None:
-            results: Counter[int] = Counter()
-            for _, ordinal, change in self.turns.get(event.number, ()):
-                results[ordinal] += change
-            event = event.with_envelope(acceptance, +results)
         copy = self.copies.get(event.copy_key)
-        return event if copy is None else event.with_copy(copy)
+        if (acceptance := self.acceptances.get(event.number)) is None:
+            # An envelope of release 0.6.0 must not stay: it would show the hidden copies as ordinary recipients.
+            return replace(event, envelope=None) if copy is None else event.with_copy(copy)
+        header = header_of(acceptance)
+        if not event.is_deletion:
+            return event.with_envelope(header, event.result.ordinals)
+        waiting = self._waiting(event.number, len(header.recipients)) if copy is None else copy.deleted
+        return event.with_envelope(header, waiting)
+
+    def _waiting(self, number: int, recipient_count: int) -> list[int]:
+        """Return the ordinals of a deleted message's recipients that had no final result."""
+        results: Counter[int] = Counter()
+        for _, ordinal, change in self.turns.get(number, ()):
+            results[ordinal] += change
+        return [ordinal for ordinal in range(recipient_count) if results[ordinal] <= 0]
 
 
 def read_outcomes(archive: Archive, wanted: OutcomeRange) -> OutcomePart:
@@ -200,8 +233,9 @@ def _add_envelopes(archive: Archive, events: list[OutcomeEvent]) -> None:
         if not event.is_deletion:
             places.setdefault(event.number, []).append(place)
     for record in _records(archive, ACCEPT, places.keys()):
+        header = header_of(record.header)
         for place in places[record.number]:
-            events[place] = events[place].with_envelope(record.header)
+            events[place] = events[place].with_envelope(header, events[place].result.ordinals)
 
 
 def _records(archive: Archive, op: int, numbers: Iterable[int]) -> Iterator[JournalRecord]:

@@ -18,11 +18,12 @@ from smtpraft.admin.tracing.outcomes import WAITING_PER_TOKEN_MAX
 from smtpraft.control.named_tokens import NamedToken
 from smtpraft.spool.history.feed import FeedPage, OutcomeFeed
 from smtpraft.spool.recordclient import Records
+from smtpraft.spool.types import DsnRequest, Envelope, Provenance
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, endpoint
 from tests.rig.waiting import LIMIT_S
 
-from .staff import ADMIN, SECRET_TEXT, SHOP, site
+from .staff import ADMIN, SECRET_TEXT, SHOP, Site, site
 
 HELPDESK = {
     *(f"GET /v1/{path}" for path in ("whoami", "status", "overview", "events", "troubles", "activity", "charts")),
@@ -148,6 +149,44 @@ async def test_outcomes_sees_only_the_events_of_its_login(tmp_path: Path, monkey
         _, page = await it.ask("/v1/outcomes", token=token)
         assert (page["events"], page["gap"]) == ([], True)
         assert len((await it.ask("/v1/outcomes"))[1]["events"]) == 3
+
+
+async def deleted_with_copy(it: Site, recipients: tuple[str, ...], provenance: Provenance | None, user: str) -> None:
+    """Queue and delete a message whose last recipient has NOTIFY=NEVER, as a hidden copy has."""
+    dsn = DsnRequest(recipients=(*[("", "")] * (len(recipients) - 1), ("NEVER", "")))
+    envelope = Envelope(SHOP, recipients, auth=user, dsn=dsn, provenance=provenance, held="a rule")
+    await it.node.client.delete([await it.node.client.accept(envelope, [b"\r\n"], deadline_s=LIMIT_S)])
+
+
+@pytest.mark.parametrize(
+    ("provenance", "user", "hidden_copies", "own", "gap"),
+    [
+        (Provenance(copies=(1,)), SHOP, ["archive@x"], [["ann@x"]], False),
+        (Provenance(copies=(0, 1)), SHOP, ["ann@x", "archive@x"], [], False),
+        (Provenance(), SHOP, [], [["ann@x", "archive@x"]], False),
+        (None, SHOP, None, [["ann@x"]], True),
+        (None, "bulk@example.org", None, [], False),
+    ],
+    ids=["beside a recipient", "only copies", "named by the client", "unknown", "unknown, of another login"],
+)
+async def test_outcomes_never_sees_a_hidden_copy_and_other_roles_see_it_marked(
+    tmp_path: Path,
+    provenance: Provenance | None,
+    user: str,
+    hidden_copies: list[str] | None,
+    own: list[list[str]],
+    gap: bool,
+) -> None:
+    async with site(tmp_path) as it:
+        token = await it.token("shop", "outcomes")
+        await deleted_with_copy(it, ("ann@x", "archive@x"), provenance, user)
+        _, page = await it.ask("/v1/outcomes", token=token)
+        assert ([each["recipients"] for each in page["events"]], page["gap"]) == (own, gap)
+        assert [each["hidden_copies"] for each in page["events"]] == [[]] * len(own)
+        _, whole = await it.ask("/v1/outcomes")
+        (event,) = whole["events"]
+        assert (event["recipients"], event["hidden_copies"]) == (["ann@x", "archive@x"], hidden_copies)
+        assert (whole["next"], whole["gap"]) == (page["next"], False)
 
 
 async def test_one_program_cannot_keep_other_readers_from_waiting(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 
 import apsw
 import pytest
+from msgspec.structs import replace
 
 from smtpraft.errors import NotReplicated
 from smtpraft.spool import commands, history_journal
@@ -21,6 +22,7 @@ from smtpraft.spool.types import (
     DsnRequest,
     MessageId,
     Outcome,
+    Provenance,
     RecipientState,
     Result,
     id_of_number,
@@ -84,7 +86,7 @@ async def test_an_event_has_its_result_and_its_envelope(cluster: Cluster) -> Non
     assert (result.at_ms, result.status, result.reply) == (cluster.journal.stamp, "4.0.0", "reply 1")
     assert (result.index, event.place, result.server) == (3, 0, "mx[::1]")
     assert event.envelope == outcomes.OutcomeEnvelope(
-        "<2@Example.org>", "order-1", "ann@example.org", "shop@example.org", ["bob@example.net"]
+        "<2@Example.org>", "order-1", "ann@example.org", "shop@example.org", ["bob@example.net"], hidden=[]
     )
 
 
@@ -248,7 +250,7 @@ async def test_a_late_outcome_has_its_envelope_without_the_acceptance_and_withou
         ("deleted", ["b@x"]),
     ]
     assert page.events[0].envelope == outcomes.OutcomeEnvelope(
-        "", "order-1", "ann@example.org", "shop@example.org", ["a@x"]
+        "", "order-1", "ann@example.org", "shop@example.org", ["a@x"], hidden=[]
     )
     cluster.network.down.add(B)
     assert await cluster.a.feed.read(after) == page
@@ -371,3 +373,54 @@ async def test_an_index_beyond_the_log_is_refused(cluster: Cluster) -> None:
     assert await cluster.members[A].feed.read(1) == ([], 1, False, False)
     with pytest.raises(BeyondTheLog):
         await cluster.a.feed.read(2)
+
+
+QUIET = DsnRequest(recipients=(("NEVER", ""), ("", ""), ("NEVER", ""), ("NEVER", "")))
+"""Of a message for a, b and c, with a hidden copy. The client has written NOTIFY=NEVER for a and c."""
+
+
+def marked(event: OutcomeEvent) -> tuple[str, list[str] | None, list[str]]:
+    assert event.envelope is not None
+    return event.result.what, event.envelope.hidden, event.envelope.doubtful
+
+
+@pytest.mark.parametrize("has_provenance", [True, False])
+@pytest.mark.parametrize("age", ["early", "late", "without acceptance"])
+async def test_an_envelope_marks_its_hidden_copies_or_those_that_may_be(
+    cluster: Cluster, age: str, has_provenance: bool
+) -> None:
+    provenance = Provenance(copies=(3,)) if has_provenance else None
+    with missed_by(*cluster.members.values() if age == "without acceptance" else ()):
+        message = cluster.accept("a@x", "b@x", "c@x", "archive@x", dsn=QUIET, provenance=provenance)
+    if age != "early":
+        make_late(cluster, "old")
+    after = len(cluster.journal.items)
+    report(cluster, outcome(message, *["deferred"] * 4))
+    report(cluster, outcome(message, "delivered", "delivered", "delivered", attempt=2))
+    cluster.do(commands.encode_operator(commands.DELETE, [number_of(message)]))
+    found = list(map(marked, (await cluster.a.feed.read(after)).events))
+    if has_provenance:
+        assert found == [("deferred", ["archive@x"], []), ("delivered", [], []), ("deleted", ["archive@x"], [])]
+    else:
+        named = ["b@x", "c@x"] if age == "without acceptance" else ["c@x"]
+        assert found == [
+            ("deferred", [], [*named, "archive@x"]),
+            ("delivered", [], named),
+            ("deleted", [], ["archive@x"]),
+        ]
+
+
+async def test_hidden_copies_are_marked_although_only_a_node_of_the_previous_release_has_the_records(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unmarked(archive: Archive, events: list[OutcomeEvent]) -> None:
+        add_envelopes(archive, events)
+        events[:] = [replace(each, envelope=replace(each.envelope, hidden=None)) for each in events]
+
+    add_envelopes = outcomes._add_envelopes
+    monkeypatch.setattr(outcomes, "_add_envelopes", unmarked)
+    after = len(cluster.journal.items)
+    with missed_by(cluster.a):
+        message = cluster.accept("a@x", "b@x", "c@x", "archive@x", dsn=QUIET, provenance=Provenance(copies=(3,)))
+        report(cluster, outcome(message, *["delivered"] * 4))
+    assert list(map(marked, (await cluster.a.feed.read(after)).events)) == [("delivered", ["archive@x"], [])]
