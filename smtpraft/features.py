@@ -98,3 +98,5 @@ class Feature:
     """DKIM signatures cover the fields for complaint reports. An older node could not renew such a signature."""
     HOLD_MARKS: Final = 8
     """HOLD marks a message that is quarantined, kept or notifying: see `FLAG_ON_HOLD` in `spool/commands.py`."""
+    TOKEN_EXPIRY: Final = 8
+    """A named token may expire. An older node would refuse such a token."""

@@ -50,6 +50,7 @@ SOCKET_PATH_BYTES_MAX: Final = 107  # unix(7)
 TOKEN_WAIT_S: Final = 1.0  # how long a request with a token waits for an empty node to catch up
 CHANGE_WAIT_S: Final = 5.0  # the same for a change, which may have to wait for a new cluster's first election
 _END_OWN_TOKEN: Final = ("/v1/reload", "/v1/tokens/revoke")  # such a request is still answered
+EXPIRY_CHECK_S: Final = 0.5  # no timer for the expiry itself, because the wall clock may be set meanwhile
 APPLY_WAIT_S: Final = 0.25
 """Mail is applied late, so a read first has it applied. After this long it goes on: the disk may stand still."""
 
@@ -86,6 +87,8 @@ class Admin:
         self._record = record
         self._open: dict[int, web.Request] = {}
         """The requests that are being answered, by their `id`."""
+        self._expiry_check: asyncio.TimerHandle | None = None
+        """Set while an open request has a token that expires."""
         self._wait_applied = wait_applied
         self._wait_settings = wait_settings
         address = parse_address(settings.listen)
@@ -196,6 +199,16 @@ class Admin:
                 except ApiError:
                     request.transport.abort()
 
+    def _watch_expiry(self, caller: Caller) -> None:
+        if caller.expires is not None and self._expiry_check is None:
+            self._expiry_check = asyncio.get_running_loop().call_later(EXPIRY_CHECK_S, self._end_expired)
+
+    def _end_expired(self) -> None:
+        self._expiry_check = None
+        self.end_revoked()
+        for request in self._open.values():
+            self._watch_expiry(caller_of(request))
+
     async def stop(self) -> None:
         """Close the listeners and the remaining connections."""
         for listener in (self._listener, self._unix_listener):
@@ -205,6 +218,8 @@ class Admin:
         self._tls_threads.close()
         if self._runner is not None:
             await self._runner.cleanup()
+        if self._expiry_check is not None:
+            self._expiry_check.cancel()
         if self._socket_inode:
             with contextlib.suppress(OSError):  # since Python 3.13, asyncio has already removed it
                 if os.lstat(self._socket_path).st_ino == self._socket_inode:
@@ -239,6 +254,7 @@ class Admin:
         try:
             caller = request[CALLER] = await self._authorize(request)
             self._open[id(request)] = request
+            self._watch_expiry(caller)
             if isinstance(request.transport, ConnectionLimiter) and caller.role:
                 request.transport.request_authorized()
             return await handler(request)

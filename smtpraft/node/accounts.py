@@ -121,6 +121,10 @@ class Accounts:
             return False
         return True
 
+    def lacks_user(self, name: str) -> bool:
+        """True if the cluster checks the logins itself, and has no user with this canonical name."""
+        return not self.logins.elsewhere and self.logins.users.get(name) is None
+
     def routes(self) -> Sequence[Route]:
         """Return the admin API's routes for users, aliases, bans and lists."""
         return [route for handlers in self._handlers for route in handlers.routes()]

@@ -80,7 +80,7 @@ def admin_routes(
 ) -> list[Route]:
     """Return the routes, except those that describe the API: `Admin` adds these."""
     node, client, mail, search = daemon.node, daemon.client, daemon.mail, daemon.history.search
-    document, records, keys = mail.document, mail.records, mail.dkim_keys
+    document, records, keys, accounts = mail.document, mail.records, mail.dkim_keys, mail.accounts
     room = _snapshot_room(daemon, data_dir)
     status = StatusHandlers(
         node=node,
@@ -116,7 +116,7 @@ def admin_routes(
         *BackupHandlers(node.id, records, client.now_ms, backup_bundle, document, mail.vault, room).routes(),
         *CopyHandlers(export.open_archive).routes(),
         *SecretHandlers(document, records, mail.vault, mail.secrets, keys).routes(),
-        *TokenHandlers(NamedTokens(records), records, mail.accounts.catch_up_all, is_open).routes(),
+        *TokenHandlers(NamedTokens(records), records, accounts.catch_up_all, is_open, accounts.lacks_user).routes(),
         *DkimHandlers(document, records, keys, client, known_settings).routes(),
         *domains.routes(),
         *mail.accounts.routes(),

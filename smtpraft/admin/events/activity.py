@@ -34,6 +34,7 @@ class ActivityView(Struct):
     count: Annotated[int, doc("How many of its kind it stands for; `time` is that of the first.")] = 1
     author: Annotated[str, doc("For a change: who asked for it, as far as the connection shows.")] = ""
     result: Annotated[str, choices("done", "unknown"), doc("For a change: whether it was made.")] | UnsetType = UNSET
+    sudo_user: Annotated[str, doc("For a change: who ran the command under sudo. Only the client says so.")] = ""
 
 
 class ActivitiesView(Struct):

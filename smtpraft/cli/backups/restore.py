@@ -107,7 +107,8 @@ def restore(arguments: Namespace) -> int:
         left = what_is_left(client, config, folder.node.public, stays_up=machine.installs)
         made = f"{printable(info.node_id)} at {facts(name, info)['made_at']}"
         print(f"\nRestored the state of {made}. Messages in the queue: {messages}.\n{_LACKS}")
-        if tokens := ", ".join(each["name"] for each in answer(client, "/v1/tokens")["tokens"]):
+        listed = answer(client, "/v1/tokens")["tokens"]
+        if tokens := ", ".join(each["name"] for each in listed if not each.get("is_expired")):
             print(_TOKENS.format(names=tokens))
         machine.print_result(folder)
         if not is_at_same_place(as_config(bundle.settings), folder.node):
