@@ -8,7 +8,7 @@
 Each route declares the role that it requires. A client gets its role from a bearer token, from a client certificate
 (`admin.tls_client_ca_file`), or by connecting to the Unix socket, which only the node's user can open. A wrong token is
 refused on that socket too. A client with a named token has that token's role (`caller.py`), even on the socket; only a
-certificate adds to it.
+certificate adds to it. An expired token gives no role.
 
 A token that `smtpraft secret new-token` has made counts as a credential, also on a node without `admin.token_file`.
 Named tokens do not count: the first would close an open API, and revoking the last would open it.
@@ -34,12 +34,13 @@ from smtpraft.admin.answers import ApiError
 from smtpraft.admin.caller import STEPS, Caller
 from smtpraft.admin.routes import AccessRole
 from smtpraft.config import AdminSettings, ConfigError
-from smtpraft.control.named_tokens import NamedTokens, looks_named
+from smtpraft.control.named_tokens import NamedToken, NamedTokens, looks_named, shown_expiry
 from smtpraft.runtime.addresses import parse_address
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.runtime.keyfiles.pem import read_key_pair, trust
 
 NEEDS_SOCKET: Final = "needs the node's Unix socket: run the command on a node, as root or as the node's user"
+_CHALLENGE: Final = {"WWW-Authenticate": 'Bearer realm="smtpraft"'}  # RFC 6750 §3
 
 
 def server_context(settings: AdminSettings) -> ssl.SSLContext | None:
@@ -126,7 +127,9 @@ class Access:
         given = _bearer_token(request)
         shared = self._by_shared_token(given)  # first, because a shared token may look like a named one
         if not shared and looks_named(given):
-            token = None if self._named is None or self._lacks_state() else self._named.verified(given)
+            token = self._named_token(given)
+            if token is not None and self._is_expired(token):
+                token = None
             step = STEPS.get(token.role if token else "", AccessRole.NOBODY)
             return Caller(max(step, self._by_certificate(request)), token)
         if is_local(request):
@@ -137,6 +140,13 @@ class Access:
             _check_host(request)
             return Caller(AccessRole.OPERATE)
         return Caller(max(shared, self._by_certificate(request)))
+
+    def _named_token(self, given: bytes) -> NamedToken | None:
+        """Return the named token that a client has sent, even if it has expired."""
+        return None if self._named is None or self._lacks_state() else self._named.verified(given)
+
+    def _is_expired(self, token: NamedToken) -> bool:
+        return self._named is not None and self._named.is_expired(token)
 
     def _refusal(self, request: web.Request, caller: Caller) -> ApiError:
         if "Authorization" in request.headers and self._lacks_state():
@@ -149,9 +159,12 @@ class Access:
         where = "admin.token_file, admin.tls_client_ca_file"
         where = "the token that `smtpraft secret new-token` made last" if self._stored_hash() else f"see {where}"
         text = f"a bearer token or a client certificate is needed: {where}"
-        if looks_named(_bearer_token(request)):
+        if looks_named(given := _bearer_token(request)):
             text = "this token is revoked or wrong"
-        return ApiError(401, text, headers={"WWW-Authenticate": 'Bearer realm="smtpraft"'})  # RFC 6750 §3
+            if (token := self._named_token(given)) is not None and token.expires and self._is_expired(token):
+                text = f"the token {token.name} expired on {shown_expiry(token.expires)}: ask for a new one"
+                return ApiError(401, text, "token-expired", headers=_CHALLENGE)
+        return ApiError(401, text, headers=_CHALLENGE)
 
     def _by_shared_token(self, given: bytes) -> AccessRole:
         if not given:

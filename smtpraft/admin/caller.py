@@ -51,6 +51,11 @@ class Caller:
         return self.token.login if self.token else ""
 
     @property
+    def expires(self) -> float | None:
+        """When its token expires, in seconds since the epoch; None for never."""
+        return self.token.expires if self.token else None
+
+    @property
     def role(self) -> str:
         """The name of its role, or "" if it has none. A certificate can add to what its token may do."""
         if self.step >= AccessRole.OPERATE:

@@ -2,37 +2,81 @@
 
 from __future__ import annotations
 
+import math
 import os
+import re
 import sys
 import time
 from argparse import Namespace
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient, warn_stale
+from smtpraft.admin.client.api import ApiClient, Json, warn_stale
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import page_beside
 from smtpraft.admin.client.output import printable, show, show_rows
+from smtpraft.cli.parser.options import age_s
 from smtpraft.cli.secrets.requests import on_socket
 
 CHANGES_PER_REQUEST: Final = 500
 _LINKED_ROLES: Final = ("read", "helpdesk")  # browsers remember a link, so `operate` gets none
+_SPAN: Final = re.compile(r"([0-9]{1,9}) ?(minute|hour|day|week|month|year|y)s?")
+_DAY_S: Final = 86_400
+_SPAN_UNIT_S: Final = {
+    "minute": 60,
+    "hour": 3600,
+    "day": _DAY_S,
+    "week": 7 * _DAY_S,
+    "month": 30 * _DAY_S,
+    "year": 365 * _DAY_S,
+    "y": 365 * _DAY_S,
+}
 
 
 def add_token(client: ApiClient, arguments: Namespace) -> int:
     """Make a token. Only the token goes to stdout."""
     if (arguments.role == "outcomes") != bool(arguments.login):
         raise CommandError(Exit.USAGE, "--role outcomes needs --login LOGIN, and no other role takes it")
-    body = {"name": arguments.name, "role": arguments.role, "login": arguments.login or ""}
+    body: Json = {"name": arguments.name, "role": arguments.role, "login": arguments.login or ""}
+    if arguments.expires is not None and (expires := expiry_of(arguments.expires, time.time())) is not None:
+        body["expires"] = expires
     answer = on_socket(client).request_once("POST", "/v1/tokens/add", body)
+    if answer.code() == "unknown-field":
+        text = "no token was made, because this node runs an older release, whose tokens cannot expire: upgrade it"
+        raise CommandError(Exit.TEMPFAIL, f"{answer.endpoint}: {text}")
     made = answer.result(None if answer.code() == "older-release" else {409: Exit.FAILED})
     show(arguments.write_out, made, made["token"])
     _say(f"this is the token {made['name']}, with the role {made['role']}. Keep it: it is not shown again.")
+    if made.get("expires"):
+        _say(f"it expires on {time.strftime('%Y-%m-%d %H:%M:%S %Z', time.localtime(made['expires']))}")
+    for warning in made.get("warnings", ()):
+        _say(f"warning: {warning}")
     if made["role"] in _LINKED_ROLES and (page := page_beside(answer.endpoint, arguments.config, os.environ)):
         _say(f"this link opens the page with it: {page}#token={made['token']}")
     if away := ", ".join(made["unconfirmed"]):
         _say(f"no answer from {away}: the token works there after catching up")
     return Exit.OK
+
+
+def expiry_of(text: str, now: float) -> int | None:
+    """Return the value of `--expires` in seconds since 1970, or None for `never`. A date without a zone is local time.
+
+    Raises:
+        CommandError: `text` is neither a duration nor a date.
+    """
+    words = text.strip().lower()
+    if words == "never":
+        return None
+    if span := _SPAN.fullmatch(words):
+        return math.floor(now) + int(span[1]) * _SPAN_UNIT_S[span[2]]
+    if (seconds := age_s(words)) is not None:
+        return math.floor(now + seconds)
+    try:
+        return math.floor(datetime.fromisoformat(text.strip()).timestamp())
+    except (ValueError, OverflowError):
+        hint = "write a duration such as 12h, 30d or 1y, or a date such as 2030-12-24 or '2030-12-24 18:00'"
+        raise CommandError(Exit.USAGE, f"--expires {text!r}: {hint}") from None
 
 
 def list_tokens(client: ApiClient, arguments: Namespace) -> int:
@@ -43,8 +87,17 @@ def list_tokens(client: ApiClient, arguments: Namespace) -> int:
     found = answer.result()
     if not found["tokens"]:
         return show(arguments.write_out, found, "There is no named token: `smtpraft token add` makes one")
-    rows = [(each["name"], each["role"], each["login"] or "-", _when(each["created"])) for each in found["tokens"]]
-    return show_rows(arguments.write_out, found, ("NAME", "ROLE", "LOGIN", "CREATED"), rows)
+    rows = [
+        (each["name"], each["role"], each["login"] or "-", _when(each["created"]), _expiry(each))
+        for each in found["tokens"]
+    ]
+    return show_rows(arguments.write_out, found, ("NAME", "ROLE", "LOGIN", "CREATED", "EXPIRES"), rows)
+
+
+def _expiry(token: Mapping[str, Any]) -> str:
+    if token.get("expires") is None:
+        return "never"
+    return f"{_when(token['expires'])} (expired)" if token["is_expired"] else _when(token["expires"])
 
 
 def revoke_token(client: ApiClient, arguments: Namespace) -> int:
@@ -64,11 +117,15 @@ def changes(client: ApiClient, arguments: Namespace) -> int:
     )
     match = (arguments.text or "").lower()  # a node of an older release ignores `match` and `limit`
     listed = (each for page, _ in pages for each in page["events"])
-    found = [each for each in listed if match in f"{each['text']}\n{each['author']}".lower()][: arguments.limit]
+    found = [each for each in listed if match in f"{each['text']}\n{_who(each)}".lower()][: arguments.limit]
     if not found:
         return show(arguments.write_out, {"events": []}, "No change matches" if match else "No change is recorded")
-    rows = [(_when(each["time"]), each["author"], each["node"], _what(each)) for each in reversed(found)]
+    rows = [(_when(each["time"]), _who(each), each["node"], _what(each)) for each in reversed(found)]
     return show_rows(arguments.write_out, {"events": found}, ("TIME", "WHO", "NODE", "WHAT"), rows)
+
+
+def _who(change: Mapping[str, Any]) -> str:
+    return f"{change['author']} (sudo by {change['sudo_user']})" if change.get("sudo_user") else str(change["author"])
 
 
 def _what(change: Mapping[str, Any]) -> str:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import dialled, local_endpoints
@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from _typeshed import SupportsWrite
 
 PAGE_MESSAGES: Final = 500
+SUDO_USER_HEADER: Final = "Smtpraft-Sudo-User"
+"""Has SUDO_USER, percent-encoded, for the record of changes."""
+_SUDO_USER_BYTES_MAX: Final = 256  # Linux's LOGIN_NAME_MAX
 _HAS_MAJORITY: Final = "/readyz?exclude=room&exclude=not-draining"
 _OUTCOME_UNKNOWN: Final = "it may be done or not: check before retrying"
 _FILTERS_OF_0_2_0: Final = frozenset(("message_id", "sender", "recipient", "domain", "since", "until", "state"))
@@ -38,6 +41,7 @@ _STATUSES: Final = {
     503: Exit.TEMPFAIL,
 }
 _NOT_ACCEPTED: Final = "the token that was sent is not this node's: check --token-file"
+_EXPIRED: Final = "token-expired"
 _CLOSED: Final = "the connection was closed without a whole answer: the node may have stopped (see its log)"
 _X509_NOT_IN_DATE: Final = (9, 10)  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and _CERT_HAS_EXPIRED
 _X509_OTHER_NAME: Final = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH and _IP_ADDRESS_MISMATCH
@@ -110,7 +114,8 @@ class HttpResponse:
             text = str(json.loads(self.body)["error"])
         except (ValueError, KeyError, TypeError):
             text = f"HTTP {self.status}"
-        return f"{text} ({self.note})" if self.note and self.status in (401, 403) else text
+        needs_note = self.note and self.status in (401, 403) and self.code() != _EXPIRED
+        return f"{text} ({self.note})" if needs_note else text
 
     def code(self) -> str:
         """Return the machine-readable error code, or "" if the response has none."""
@@ -183,14 +188,20 @@ class ApiClient:
             raise CommandError(Exit.CONFIG, f"{option} {said}") from None
         return context
 
-    def _credentials(self, endpoint: str) -> dict[str, str]:
-        wanted = self.token and (self.token_named or not endpoint.startswith("unix:"))
-        return {"Authorization": f"Bearer {self.token}"} if wanted else {}
+    def _sends_token(self, endpoint: str) -> bool:
+        return bool(self.token) and (self.token_named or not endpoint.startswith("unix:"))
+
+    def _headers(self, endpoint: str) -> dict[str, str]:
+        """Return the header fields that say who asks."""
+        headers = {"Authorization": f"Bearer {self.token}"} if self._sends_token(endpoint) else {}
+        if user := os.environ.get("SUDO_USER"):
+            headers[SUDO_USER_HEADER] = quote(os.fsencode(user)[:_SUDO_USER_BYTES_MAX])
+        return headers
 
     def _response(self, endpoint: str, status: int, body: bytes) -> HttpResponse:
         note = self.note
         if status == 401 and not note:
-            note = _NOT_ACCEPTED if self._credentials(endpoint) else "name the token's file with --token-file"
+            note = _NOT_ACCEPTED if self._sends_token(endpoint) else "name the token's file with --token-file"
         return HttpResponse(endpoint, status, body, note)
 
     def check_files(self) -> None:
@@ -232,7 +243,7 @@ class ApiClient:
         for endpoint in self.endpoints:
             try:
                 connection = self._connection(endpoint)
-                connection.request("GET", path, headers=self._credentials(endpoint))
+                connection.request("GET", path, headers=self._headers(endpoint))
                 response = connection.getresponse()
                 error_body = response.read() if response.status != 200 else b""
             except (http.client.HTTPException, OSError, UnicodeError) as error:
@@ -252,9 +263,18 @@ class ApiClient:
                         elif key == "data":
                             yield name, HttpResponse(endpoint, response.status, value.encode()).json()
                 except (http.client.HTTPException, OSError) as error:
+                    if not isinstance(error, TimeoutError):
+                        self._check_not_expired(endpoint)
                     raise CommandError(Exit.UNAVAILABLE, f"{endpoint}: connection lost: {_reason(error)}") from None
+                self._check_not_expired(endpoint)
                 return
         raise CommandError(max((refusal.status for refusal in refusals), default=Exit.UNAVAILABLE), *failures)
+
+    def _check_not_expired(self, endpoint: str) -> None:
+        """Raise CommandError if the token has expired. A node then ends the token's streams without a reason."""
+        with contextlib.suppress(EndpointError):
+            if self._sends_token(endpoint) and (answer := self.ask(endpoint, "GET", "/v1/whoami")).code() == _EXPIRED:
+                raise answer.failure()
 
     def ask(self, endpoint: str, method: str, path: str, body: Json | None = None) -> HttpResponse:
         """Send a request to one endpoint and return its response.
@@ -262,7 +282,7 @@ class ApiClient:
         Raises:
             EndpointError: the endpoint gave no response.
         """
-        headers = self._credentials(endpoint)
+        headers = self._headers(endpoint)
         data = None
         if body is not None:
             data = json.dumps(body).encode()
@@ -414,7 +434,7 @@ class ApiClient:
         failures = []
         status = Exit.UNAVAILABLE
         for endpoint in self.endpoints:
-            headers = self._credentials(endpoint)
+            headers = self._headers(endpoint)
             try:
                 connection = self._connection(endpoint)
             except http.client.InvalidURL as error:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from aiohttp import web
 from msgspec import Meta, Struct
@@ -16,10 +15,13 @@ from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.tracing.search import TEXT_CHARS_MAX, FilterView
 from smtpraft.admin.views import Time, doc
-from smtpraft.control.named_tokens import NamedTokens, token_name
+from smtpraft.control.named_tokens import NamedToken, NamedTokens, shown_expiry, token_name
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import LevelTooLow, Records
 
+_LAST_DAY_S: Final = 253_402_214_400  # 9999-12-31; a time in milliseconds is beyond it
+
+_Expires = Annotated[float | None, doc("When the token stops working, in seconds since 1970; null for never.")]
 _Name = Annotated[str, Meta(examples=["ann"]), FieldRule("send $name, the name of a token", after=token_name)]
 _Login = Annotated[str, doc("With the role `outcomes`: the login whose events the token sees. Otherwise empty.")]
 
@@ -37,6 +39,11 @@ class AddTokenRequest(TokenRequest):
         Literal["read", "helpdesk", "operate", "outcomes"], FieldRule("$name is read, helpdesk, operate or outcomes")
     ]
     login: Annotated[_Login, Meta(max_length=TEXT_CHARS_MAX)] = ""
+    expires: Annotated[
+        Annotated[float, Meta(ge=0, le=_LAST_DAY_S)] | None,
+        doc("When the token is to stop working, in seconds since 1970; by default never."),
+        FieldRule("$name is a time in seconds since 1970, before the year 10000"),
+    ] = None
 
 
 class WhoView(Struct):
@@ -51,6 +58,8 @@ class TokenView(WhoView):
     """A token, without its secret."""
 
     created: Time
+    expires: _Expires
+    is_expired: Annotated[bool, doc("True if the expiry has come, by this node's clock.")]
 
 
 class TokensView(Struct):
@@ -69,6 +78,8 @@ class NewTokenView(ChangedTokenView):
     """A new token. It cannot be read again."""
 
     token: str
+    expires: _Expires
+    warnings: list[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +94,8 @@ class TokenHandlers(Handlers):
     """See `PeopleHandlers`."""
     is_open: Callable[[], bool]
     """True if this node's API asks for no credentials."""
+    lacks_user: Callable[[str], bool]
+    """True if nobody has this login. False if the cluster cannot know, because another server checks the logins."""
 
     @get("/v1/whoami", AccessRole.READ, tag="page")
     async def who_am_i(self, request: web.Request) -> WhoView:
@@ -95,24 +108,35 @@ class TokenHandlers(Handlers):
         """List the named tokens."""
         if query.is_linearizable:
             await self.records.catch_up()
-        return TokensView([TokenView(each.name, each.role, each.login, each.created) for each in self.tokens.listed()])
+        return TokensView([self._view(token) for token in self.tokens.listed()])
+
+    def _view(self, token: NamedToken) -> TokenView:
+        is_expired = self.tokens.is_expired(token)
+        return TokenView(token.name, token.role, token.login, token.created, token.expires, is_expired)
 
     @post("/v1/tokens/add", AccessRole.MACHINE, errors=(409,), timeout_s=ALL_NODES_S)
     async def add_token(self, body: AddTokenRequest) -> NewTokenView:
-        """Make a named token that works on all nodes."""
+        """Make a named token that works on all nodes. It replaces an expired token of that name."""
         login = FilterView(user=body.login).mail_query(()).user
         if bool(login) != (body.role == OUTCOMES):
             raise ApiError(400, "the role outcomes needs a login, and no other role takes one")
+        if body.expires is not None and body.expires <= self.tokens.now():
+            raise ApiError(400, f"the expiry {shown_expiry(body.expires)} has passed: name a later time")
         if self.is_open():
             text = "this node's API is open to every user of its machine, so a role would limit nobody"
             raise ApiError(409, f"{text}: first run `smtpraft secret new-token`", "open")
         try:
-            token = await self.tokens.add(body.name, body.role, login, time.time())
+            token = await self.tokens.add(body.name, body.role, login, body.expires)
         except KeyConflict:
             raise ApiError(409, f"the token {body.name} exists: revoke it, or choose another name", "exists") from None
         except LevelTooLow as error:
-            raise ApiError(409, str(error), "older-release") from None
-        return NewTokenView(body.name, body.role, login, await self.catch_up_all(), token)
+            text = str(error) if body.expires is None else f"no token was made, because none can expire yet: {error}"
+            raise ApiError(409, text, "older-release") from None
+        unconfirmed = await self.catch_up_all()
+        warnings = []
+        if login and self.lacks_user(login):
+            warnings.append(f"there is no user {login}: if that is mistyped, revoke the token, and add it again")
+        return NewTokenView(body.name, body.role, login, unconfirmed, token, body.expires, warnings)
 
     @post("/v1/tokens/revoke", errors=(404,), timeout_s=ALL_NODES_S)
     async def revoke_token(self, body: TokenRequest) -> ChangedTokenView:

@@ -8,6 +8,7 @@ import socket
 import struct
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
+from urllib.parse import unquote
 
 from aiohttp import web
 from msgspec import UNSET, Struct
@@ -15,10 +16,14 @@ from msgspec.structs import asdict
 
 from smtpraft.admin.access import is_local, names_of
 from smtpraft.admin.caller import caller_of
+from smtpraft.admin.client.api import SUDO_USER_HEADER
+from smtpraft.admin.control.invitations import InviteRequest
+from smtpraft.admin.control.tokens import AddTokenRequest
 from smtpraft.admin.people.imports import DeletedImportedView, ImportedRowsView, ImportRowsRequest, SourceRequest
-from smtpraft.admin.people.lists import ChangedListView
+from smtpraft.admin.people.lists import AddToListRequest, ChangedListView
 from smtpraft.admin.queue import QueueChangeRequest, QueueChangeView
 from smtpraft.admin.troubles.condition import abridged
+from smtpraft.control.named_tokens import shown_expiry
 from smtpraft.spool.types import parse_message_id
 
 TEXT_BYTES_MAX: Final = 1600
@@ -28,6 +33,7 @@ _NAME_BYTES_MAX: Final = 160
 
 _WHICH: Final = "[: {ids}][, out of {among}][: {filter}][: {all}]"
 _REVISION: Final = "[, as revision {answer.revision}][: {answer.changed}]"
+_EXPIRY: Final = "[; expires {expiry}]"
 TEXTS: Final = {
     "POST /v1/queue/hold": "{messages} held" + _WHICH,
     "POST /v1/queue/release": "{messages} released" + _WHICH,
@@ -49,9 +55,9 @@ TEXTS: Final = {
     "POST /v1/aliases/add": "Targets added to the alias {name}: {targets}",
     "POST /v1/aliases/delete": "Deleted from the alias {name}: [{targets}|all targets]",
     "POST /v1/bans/delete": "Ban of {network} lifted",
-    "POST /v1/lists/add": "Added to the list {name}: [{entries}|nothing]",
+    "POST /v1/lists/add": "Added to the list {name}: [{entries}|nothing]" + _EXPIRY,
     "POST /v1/lists/delete": "Deleted from the list {name}: [{entries}|the whole list]",
-    "POST /v1/imports/put": "Import of {table} from {source}[: {imported}]",
+    "POST /v1/imports/put": "Import of {table} from {source}[: {imported}]" + _EXPIRY,
     "POST /v1/imports/delete": "Deleted by an import of {table} from {source}[: {imported}]",
     "POST /v1/imports/finish": "Import of {table} from {source}",
     "POST /v1/members/add": "Members added: {members}",
@@ -82,9 +88,9 @@ TEXTS: Final = {
     "POST /v1/secrets/rekey": "Change of the cluster's secret begun",
     "POST /v1/secrets/rekey/finish": "Change of the cluster's secret finished",
     "POST /v1/secrets/admin-token": "Admin token changed",
-    "POST /v1/tokens/add": "Token {name} added, with the role {role}[ for {login}]",
+    "POST /v1/tokens/add": "Token {name} added, with the role {role}[ for {login}]" + _EXPIRY,
     "POST /v1/tokens/revoke": "Token {name} revoked",
-    "POST /v1/invitations": "Invitation[ {answer.id}] made[ to replace {replaces}]",
+    "POST /v1/invitations": "Invitation[ {answer.id}] made[ to replace {replaces}]" + _EXPIRY,
     "POST /v1/invitations/withdraw": "Invitation[ {answer.id}] withdrawn",  # the request may quote its key
     "POST /v1/backup/record": "Backup made",
     "POST /v1/restore/finish": "Delivery allowed after the restore",
@@ -96,7 +102,7 @@ TEXTS: Final = {
     "GET /v1/backup/bundle": "Settings and secret read for a backup",
 }
 """By route. `{name}` is a field of the request or its path, and `{answer.name}` one of the answer. `[a|b]` is `a` if
-its field has a value, and otherwise `b`. `_objects` adds a few fields."""
+its field has a value, and otherwise `b`. `_objects` adds a few fields, and `_expiry` one."""
 
 NOT_RECORDED: Final = frozenset(
     f"POST /v1/{path}" for path in ("kv/{key:(?s:.+)}", "explain", "aliases/domains", "backup/run")
@@ -107,6 +113,7 @@ FIELD: Final = re.compile(r"\{([\w.]+)\}")
 _CHOICE: Final = re.compile(r"\[([^]|]*)\|?([^]]*)\]")
 _PASSWORD: Final = re.compile(r"://[^/@]*+@")  # in a URL that the handler has yet to refuse
 _WRITTEN: Final = ("added", "changed")
+_UNITS: Final = ((86_400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 _CREDENTIALS: Final = struct.Struct("iII")  # unix(7): pid, uid, gid
 
 
@@ -118,6 +125,7 @@ def describe_change(route: str, parameters: Mapping[str, str], body: Struct | No
     if isinstance(answer, Struct):
         fields |= {f"answer.{name}": value for name, value in asdict(answer).items()}
     fields |= _objects(body, answer)
+    fields["expiry"] = _expiry(body)
 
     def choose(choice: re.Match[str]) -> str:
         return choice[1] if all(fields.get(name) for name in FIELD.findall(choice[1])) else choice[2]
@@ -144,6 +152,17 @@ def _objects(body: Struct | None, answer: object) -> dict[str, object]:
         case _, DeletedImportedView(names=names):
             return {"imported": names}
     return {}
+
+
+def _expiry(body: Struct | None) -> str:
+    """Return when the thing that a request makes will end, such as "after 90 min"; "" if it lasts."""
+    match body:
+        case AddToListRequest(expire_s=seconds) | ImportRowsRequest(expire_s=seconds) | InviteRequest(seconds=seconds):
+            size_s, unit = next(each for each in _UNITS if seconds % each[0] == 0)
+            return f"after {seconds // size_s} {unit}" if seconds else ""
+        case AddTokenRequest(expires=moment) if moment is not None:
+            return shown_expiry(moment)
+    return ""
 
 
 def _queue_ids(given: Iterable[str], unknown: Container[str]) -> list[str]:
@@ -196,3 +215,10 @@ def author_of(request: web.Request) -> str:
         return f"user {uid}" if uid else "root"
     name = min(names_of(transport.get_extra_info("peercert") or {}), default="an operator")
     return f"{abridged(name, _NAME_BYTES_MAX)} at {request.remote}"
+
+
+def sudo_user_of(request: web.Request) -> str:
+    """Return who has run the client under sudo, as the client says; "" for none. A named token names its holder."""
+    if caller_of(request).name:
+        return ""
+    return abridged(unquote(request.headers.get(SUDO_USER_HEADER, "")), _NAME_BYTES_MAX)

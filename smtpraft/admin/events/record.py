@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.caller import caller_of
 from smtpraft.admin.events.activity import KEPT_MAX, Activity, ActivityView
-from smtpraft.admin.events.changes import author_of, describe_change, has_changed
+from smtpraft.admin.events.changes import author_of, describe_change, has_changed, sudo_user_of
 from smtpraft.admin.requests import PAGE_SIZE_ERROR, FieldRule, PageSize
 from smtpraft.admin.routes import AccessRole, Endpoint, Handlers, get
 from smtpraft.admin.views import Cursor, doc
@@ -59,6 +59,8 @@ class StoredChange(Struct, frozen=True):
     text: str
     result: str = UNKNOWN
     count: int = 1
+    sudo_user: str = ""
+    """Release 0.6.0 ignores this field."""
 
     @property
     def key(self) -> str:
@@ -67,13 +69,16 @@ class StoredChange(Struct, frozen=True):
 
     def view(self) -> ActivityView:
         """Return it as the API shows it."""
-        return ActivityView(self.time, self.node, "change", self.text, self.count, self.author, self.result)
+        view = ActivityView(self.time, self.node, "change", self.text, self.count, self.author, self.result)
+        return replace(view, sudo_user=self.sudo_user)
 
 
 class ChangesQuery(Struct, kw_only=True):
     """The query of the record of changes."""
 
-    match: Annotated[str, Meta(max_length=320), doc("Only those whose text or author contains this, in any case.")] = ""
+    match: Annotated[
+        str, Meta(max_length=320), doc("Only those with this in `text`, `author` or `sudo_user`, in any case.")
+    ] = ""
     after: Annotated[str, doc("`next` of the previous page.")] = ""
     limit: Annotated[PageSize, FieldRule(PAGE_SIZE_ERROR)] = KEPT_MAX
 
@@ -116,7 +121,7 @@ class ChangeRecord(Handlers):
         for key in sorted([*stored, *(key for key in unsaved if key not in stored)], reverse=True):
             if not query.after or key < query.after:
                 change = unsaved.get(key) or msgspec.msgpack.decode(stored[key], type=StoredChange).view()
-                if match in change.text.lower() or match in change.author.lower():
+                if any(match in each.lower() for each in (change.text, change.author, change.sudo_user)):
                     yield change
 
     async def begin(self, request: web.Request, endpoint: Endpoint, body: Struct | None) -> Recording | None:
@@ -128,11 +133,11 @@ class ChangeRecord(Handlers):
         route = f"{request.method} {endpoint.path}"
         if not (text := describe_change(route, request.match_info, body)):
             return None
-        change = StoredChange(time.time(), self._node_id, author_of(request), text)
+        change = StoredChange(time.time(), self._node_id, author_of(request), text, sudo_user=sudo_user_of(request))
         earlier = self._last if route in _IMPORTS and _continues(self._last, change) else None
         if earlier is not None:
             change = replace(earlier, result=UNKNOWN, count=earlier.count + 1)
-        log.info("change asked for author=%r text=%r", change.author, text)
+        log.info("change asked for author=%r text=%r sudo_user=%r", change.author, text, change.sudo_user)
         recording = Recording(route, dict(request.match_info), body, change, earlier)
         if not caller_of(request).name:
             recording.is_saved = await self._save_if_quick(change.key, change)
@@ -150,7 +155,7 @@ class ChangeRecord(Handlers):
             return
         text = describe_change(recording.route, recording.parameters, recording.body, answer)
         self._last = change = replace(recording.change, text=text, result=DONE)
-        log.info("change made author=%r text=%r", change.author, text)
+        log.info("change made author=%r text=%r sudo_user=%r", change.author, text, change.sudo_user)
         if not await self._save_if_quick(change.key, change):
             self._activity.keep_change(change.view())
 
@@ -162,8 +167,9 @@ class ChangeRecord(Handlers):
             self._activity.keep_change(recording.change.view())
 
     async def _take_back(self, recording: Recording) -> None:
-        log.info("nothing changed author=%r text=%r", recording.change.author, recording.change.text)
-        await self._save_if_quick(recording.change.key, recording.earlier)
+        change = recording.change
+        log.info("nothing changed author=%r text=%r sudo_user=%r", change.author, change.text, change.sudo_user)
+        await self._save_if_quick(change.key, recording.earlier)
 
     async def _save_if_quick(self, key: str, change: StoredChange | None) -> bool:
         return self._records.level >= Feature.CHANGES and self._has_quorum() and await self._save(key, change, WAIT_S)
@@ -193,7 +199,8 @@ class Recording(Struct):
 def _continues(last: StoredChange | None, change: StoredChange) -> bool:
     if last is None:
         return False
-    return (last.author, last.text) == (change.author, change.text) and change.time - last.time < RUN_S
+    is_same = (last.author, last.sudo_user, last.text) == (change.author, change.sudo_user, change.text)
+    return is_same and change.time - last.time < RUN_S
 
 
 def _key(at: float, node: str) -> str:

@@ -8,11 +8,16 @@ let record = null;  // the changes that are shown, and where the next page begin
 async function loadTokens() {
   const turn = ++tokensTurn, answer = await talk("/v1/tokens");
   if (turn !== tokensTurn) return;
-  const rows = (answer.tokens || []).map(({ name, role, login, created }) => el("tr", {},
+  const rows = (answer.tokens || []).map(({ name, role, login, created, expires, is_expired }) => el("tr", {},
     cell("", { class: "long name" }, el("span", {}, el("b", {}, name), name === caller?.name ? el("small", {}, " yours") : null)),
     cell("Role", { class: "long" }, el("span", {}, pill(role === "operate" ? "lead" : "", role), login ? el("small", {}, " of ", isolated(login)) : null)), cell("Added", {}, day(created)),
+    cell("Expires", {}, el("span", {}, ...tokenExpiry(expires, is_expired))),
     el("td", { class: "acts" }, rowButton("Revoke", name, () => askToRevoke(name)))));
-  redraw("token-rows", listedRows(answer, rows, { columns: 4, none: ["There is no named token yet", "Give each colleague and each program a token of its own. The record then names who did what."] }));
+  redraw("token-rows", listedRows(answer, rows, { columns: 5, none: ["There is no named token yet", "Give each colleague and each program a token of its own. The record then names who did what."] }));
+}
+function tokenExpiry(expires, isExpired) {
+  if (!expires) return ["never"];
+  return isExpired ? [pill("bad", "expired"), " ", moment(expires)] : [moment(expires)];
 }
 function askToRevoke(name) {
   askToChange({
@@ -41,10 +46,11 @@ async function continueChanges() {
   $("changes-more").hidden = !mine.next;
   redraw("change-rows", mine.events.length ? mine.events.map(changeRow) : [emptyRow(4, mine.match ? "None with this text" : "Nothing has been changed yet")]);
 }
-function changeRow({ time, author, text, count, result, node }) {
+function changeRow({ time, author, sudo_user, text, count, result, node }) {
   const more = count > 1 ? el("small", {}, ` and ${whole(count - 1)} more like it`) : null;
   const doubt = result === "unknown" ? [" ", el("span", { class: "pill warn", title: "It was asked for, and may have been done or not." }, "result unknown")] : [];
-  return el("tr", {}, cell("", { class: "time" }, moment(time)), cell("Who", { class: "long" }, isolated(author)), cell("What", { class: "long what" }, el("span", {}, isolated(text), more, ...doubt)), cell("Node", {}, node));
+  const who = el("span", {}, isolated(author), sudo_user ? el("small", {}, " sudo by ", isolated(sudo_user)) : null);
+  return el("tr", {}, cell("", { class: "time" }, moment(time)), cell("Who", { class: "long" }, who), cell("What", { class: "long what" }, el("span", {}, isolated(text), more, ...doubt)), cell("Node", {}, node));
 }
 
 $("changes-more").addEventListener("click", continueChanges);

@@ -19,6 +19,7 @@ def token(commands: Commands) -> None:
         "one login.",
         examples=[
             "smtpraft token add ann --role helpdesk",
+            "smtpraft token add auditor --role read --expires 30d",
             "smtpraft token add prometheus --role read",
             "smtpraft token add shop --role outcomes --login shop@example.org",
         ],
@@ -27,6 +28,7 @@ def token(commands: Commands) -> None:
     roles = ("read", "helpdesk", "operate", "outcomes")
     add("--role", metavar="ROLE", choices=roles, required=True, help="read, helpdesk, operate or outcomes")
     add("--login", metavar="LOGIN", type=named, help="with the role outcomes: the login whose events it sees")
+    add("--expires", metavar="WHEN", help="it stops working after 12h, 30d, 1y, …, or at a date: 2030-12-24 (never)")
     actions.add("list", "cli.access:list_tokens", "list the tokens", remote, examples=["smtpraft token list"])
     actions.add(
         "revoke",
@@ -46,5 +48,5 @@ def changes(commands: Commands) -> None:
         remote,
         examples=["smtpraft changes", "smtpraft changes sales@example.org --limit 1000"],
     ).add_argument
-    add("text", metavar="TEXT", nargs="?", type=named, help="only those with this in their text or author")
+    add("text", metavar="TEXT", nargs="?", type=named, help="only those with this in their text, author or sudo user")
     add("--limit", metavar="N", type=positive, default=50, help="show the newest N (50)")

@@ -27,8 +27,8 @@ class Site:
     port: aiohttp.ClientSession
     socket: aiohttp.ClientSession
 
-    async def token(self, name: str, role: str) -> str:
-        body = {"name": name, "role": role, "login": SHOP if role == "outcomes" else ""}
+    async def token(self, name: str, role: str, **more: object) -> str:
+        body = {"name": name, "role": role, "login": SHOP if role == "outcomes" else "", **more}
         status, made = await ask(self.socket, "/v1/tokens/add", body)
         assert status == 200, made
         return str(made["token"])

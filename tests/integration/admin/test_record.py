@@ -6,10 +6,15 @@ import os
 from pathlib import Path
 
 import pytest
+from msgspec import Struct
 
+from smtpraft.admin.client.api import SUDO_USER_HEADER
+from smtpraft.admin.control.invitations import InviteRequest
+from smtpraft.admin.control.tokens import AddTokenRequest
 from smtpraft.admin.destinations import DestinationRequest
 from smtpraft.admin.events.changes import FIELD, NOT_RECORDED, TEXT_BYTES_MAX, TEXTS, describe_change
 from smtpraft.admin.openapi import all_handlers
+from smtpraft.admin.people.imports import ImportRowsRequest
 from smtpraft.admin.people.lists import AddToListRequest
 from smtpraft.admin.queue import QueueChangeRequest, QueueChangeView
 from smtpraft.admin.tracing.search import FilterView
@@ -19,9 +24,10 @@ from smtpraft.spool import records
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import message_id
+from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask
 
-from .staff import site
+from .staff import ADMIN, site
 
 ENDPOINTS = {f"{each.method} {each.path}": each for group in all_handlers() for each in group.endpoints()}
 ALIAS = {"name": "sales@example.org", "targets": ["ann@example.net"]}
@@ -38,7 +44,7 @@ def test_each_post_has_a_text_or_is_known_to_need_none() -> None:
 @pytest.mark.parametrize("route", TEXTS)
 def test_a_text_quotes_fields_of_its_route_and_no_secret(route: str) -> None:
     endpoint = ENDPOINTS[route]
-    for name in set(FIELD.findall(TEXTS[route])) - {"messages", "among", "imported", *endpoint.parameters}:
+    for name in set(FIELD.findall(TEXTS[route])) - {"messages", "among", "imported", "expiry", *endpoint.parameters}:
         kind = endpoint.types["return" if name.startswith("answer.") else "body"]
         assert name.removeprefix("answer.") in kind.__struct_fields__
         assert name.removeprefix("answer.") not in ("password", "hash", "secret", "pem", "token", "text", "invitation")
@@ -165,3 +171,55 @@ async def test_below_its_level_the_record_is_only_in_memory(tmp_path: Path, monk
         monkeypatch.setattr(it.node.mail.records, "_level", lambda: Feature.CHANGES - 1)
         assert (await it.ask("/v1/aliases/put", ALIAS))[0] == 200
         assert (await it.changes(), dict(it.node.mail.records.of(Space.CHANGES))) == ([(SHARED, SET)], {})
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "end"),
+    [
+        ("lists/add", AddToListRequest("block", ["a@example.net"]), "block: a@example.net"),
+        ("lists/add", AddToListRequest("block", ["a@example.net"], "", 61), "a@example.net; expires after 61 s"),
+        ("lists/add", AddToListRequest("b" * 64, ["a" * 250] * 99, "", 5400), " more; expires after 90 min"),
+        ("imports/put", ImportRowsRequest("list:spam", "feed", [], expire_s=604_800), "feed; expires after 7 d"),
+        ("invitations", InviteRequest(seconds=3600), "made; expires after 1 h"),
+        ("tokens/add", AddTokenRequest("ann", "read", expires=86_400.0), "read; expires 1970-01-02 00:00:00 UTC"),
+    ],
+)
+def test_a_text_ends_with_the_expiry(path: str, body: Struct, end: str) -> None:
+    assert describe_change(f"POST /v1/{path}", {}, body).endswith(end)
+
+
+async def test_the_record_shows_that_the_help_desk_has_shortened_a_block(tmp_path: Path) -> None:
+    block = {"name": "block", "entries": ["spam@example.net"]}
+    async with site(tmp_path) as it:
+        await it.ask("/v1/lists/add", block)
+        await it.ask("/v1/lists/add", block | {"expire_s": 60}, await it.token("ann", "helpdesk"))
+        assert await it.changes("match=spam") == [
+            (SHARED, "Added to the list block: spam@example.net"),
+            (ANN, "Added to the list block: spam@example.net; expires after 1 min"),
+        ]
+
+
+async def test_a_command_under_sudo_is_recorded_with_the_person_beside_the_author(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    at_socket = ("--endpoints", f"unix:{tmp_path}/admin.sock")
+    async with site(tmp_path) as it:
+        message = await it.message()
+        monkeypatch.setenv("SUDO_USER", "ölga")
+        assert (await typed(capsys, "queue", "show", message, "--body", *at_socket))[0] == 0
+        monkeypatch.delenv("SUDO_USER")
+        assert (await typed(capsys, "block", "spam@example.net", *at_socket))[0] == 0
+        events = (await it.ask("/v1/changes"))[1]["events"]
+        assert [(each["author"], each["sudo_user"]) for each in events] == [(LOCAL, ""), (LOCAL, "ölga")]
+        _, line = (await typed(capsys, "changes", "ÖLGA", *at_socket))[1].splitlines()
+        assert f"  {LOCAL} (sudo by ölga)  " in line
+
+
+async def test_a_claimed_name_is_bounded_and_a_named_token_cannot_claim_one(tmp_path: Path) -> None:
+    async with site(tmp_path) as it:
+        for token in (await it.token("ann", "operate"), ADMIN):
+            headers = {"Authorization": f"Bearer {token}", SUDO_USER_HEADER: "%ff" + "x" * 5000}
+            async with it.port.post("/v1/aliases/put", json=ALIAS, headers=headers) as answer:
+                assert answer.status == 200
+        events = (await it.ask("/v1/changes?match=sales"))[1]["events"]
+        assert [(each["author"], each["sudo_user"]) for each in events] == [(SHARED, f"\ufffd{'x' * 157}…"), (ANN, "")]

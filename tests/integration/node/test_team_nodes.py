@@ -74,7 +74,10 @@ async def test_tokens_wait_for_the_upgrade_and_then_work_and_end_on_every_node(
                 with pytest.raises(aiohttp.ClientError):
                     await asyncio.wait_for(stream.read(), LIMIT_S)
 
-        token = (await first.socket_api("/v1/tokens/add", {"name": "bob", "role": "operate"}))["token"]
+        expiring = {"name": "bob", "role": "operate", "expires": 4_102_444_800}
+        token = (await first.socket_api("/v1/tokens/add", expiring))["token"]
+        for node in cluster.nodes:
+            assert [each["expires"] for each in (await ask(node, token, "/v1/tokens"))[1]["tokens"]] == [4_102_444_800]
         stage.kill(*cluster.nodes)
         cluster.launch(second)
         await wait_level([second], LEVEL)
