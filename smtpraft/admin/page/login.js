@@ -4,6 +4,7 @@
 const ROLES = ["read", "helpdesk", "operate"];  // on this page, each may do what the one before may
 const TOKEN_KEY = "smtpraft-token";
 const NOT_ACCEPTED = "This node does not accept that token. It may be mistyped, or revoked.";
+const EXPIRED_TOKEN = "That token has expired. Ask for a new one.";
 const ONLY_OUTCOMES = "That token has the role outcomes. It is for a program, and cannot use this page.";
 
 let token = sessionStorage.getItem(TOKEN_KEY) || "";
@@ -48,7 +49,9 @@ function takeCaller(found) {
   return true;
 }
 function unauthorized(sent) {
-  if (sent === token) askForToken(token ? NOT_ACCEPTED : "");  // otherwise it is the answer to an earlier token
+  if (sent !== token) return;  // it is the answer to an earlier token
+  askForToken(sent ? NOT_ACCEPTED : "");
+  if (sent) problemWith(sent).then((problem) => { if (problem === EXPIRED_TOKEN) setText($("login-error"), problem); });
 }
 function askForToken(reason) {
   if (reason) setText($("login-error"), reason);
@@ -77,6 +80,7 @@ async function problemWith(given) {
   try {
     const answer = await fetch("/v1/whoami", { headers: { Authorization: `Bearer ${given}` }, cache: "no-store" }), found = await answer.json();
     if (answer.ok) return ROLES.includes(found.role) ? "" : ONLY_OUTCOMES;
+    if (found.code === "token-expired") return EXPIRED_TOKEN;
     return answer.status === 401 ? NOT_ACCEPTED : errorOf({ ...found, status: answer.status });
   } catch { return "This node does not answer."; }
 }
