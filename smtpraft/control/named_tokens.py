@@ -3,8 +3,8 @@
 A token is `NAME.SECRET`. The record `api-token/NAME` in `Space.SECRETS` has its SHA-256, which is of no use for
 guessing 256 random bits. A restored cluster begins at level 1 with its tokens, so only writing checks the level.
 
-Release 0.6.0 knows no expiry, and may get a record from a backup. So a token that expires has its hash in another
-field: that release lists the token and can revoke it, but never accepts it.
+Release 0.6.0 knows no expiry, and a restored cluster may go back to it. So a token that expires has its hash in
+another field: that release lists the token and can revoke it, but never accepts it.
 
 An expiry is a time of the wall clock, and each node judges it by its own clock. Cluster time would not do: a restored
 cluster has another one.
