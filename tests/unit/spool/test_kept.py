@@ -82,8 +82,10 @@ def test_the_original_stays_until_its_notification_is_delivered(bench: AppliedSp
     notification = fail(bench, message)
     assert held_as(bench) == {message: "notifying", notification: None}
     assert bench.there(notification).notifies_own
+    assert operate(bench, commands.HOLD, message) == 1  # only the mark of `test_hold_marks`
     for op in (commands.RELEASE, commands.HOLD, commands.FLUSH, commands.EXPIRE_KEPT):
         assert operate(bench, op, message) == 0
+    assert held_as(bench) == {message: "notifying", notification: None}
     assert bench.do(commands.encode_hold_poison(number_of(message), bench.there(message).epoch, "late")) is False
     deliver(bench, notification)
     assert (bench.queue(), bench.machine.losses()) == ([], {})
