@@ -3,9 +3,9 @@
 
 `mail.mailbox.is_same_mailbox` decides whether an address matches.
 
-A recipient matches before or after alias expansion, and a domain does not include its subdomains. In the queue, mail
-that was sent to a local alias is found by the alias's full address, not by `@domain`. A Message-ID, a key and an
-address in `From:` find only messages that are still in the history.
+A recipient matches before or after alias expansion. A domain does not include its subdomains, except in `any_address`
+with `with_subdomains`. In the queue, mail that was sent to a local alias is found by the alias's full address, not by
+`@domain`. A Message-ID, a key and an address in `From:` find only messages that are still in the history.
 """
 
 from __future__ import annotations
@@ -79,6 +79,8 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Mail with `any_message_id` or `any_key` also meets this condition.
     """
+    with_subdomains: bool = False
+    """True if `any_address` is `@domain`, and includes the subdomains. Release 0.6.0 ignores this field."""
     any_message_id: str = ""
     any_key: str = ""
     key: str = ""
@@ -99,7 +101,7 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def matches(
         self,
         sender: str,
-        recipients: Iterable[str],
+        recipients: Collection[str],
         message_id: str,
         trace: str,
         user: str = "",
@@ -112,20 +114,22 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return False
         if self.key not in ("", summary.key) or not self.matches_client(user, client_host):
             return False
-        of_sender, of_recipients = keys_of((sender,)), keys_of(recipients)
         return (
-            (not self.sender or self.sender in of_sender)
-            and (not self.recipient or self.recipient in of_recipients)
-            and (not self.domain or self.domain in of_sender or self.domain in of_recipients)
+            (not self.sender or self.sender in keys_of((sender,)))
+            and (not self.recipient or self.recipient in keys_of(recipients))
+            and (not self.domain or self.domain in keys_of((sender, *recipients)))
             and (
                 not self.any_address
-                or self.any_address in of_sender
-                or self.any_address in of_recipients
                 or self.any_message_id == message_id != ""
                 or self.any_key == summary.key != ""
-                or (summary.header_from != "" and self.any_address in keys_of((summary.header_from,)))
+                or self._has_any_address((sender, summary.header_from or sender, *recipients))
             )
         )
+
+    def _has_any_address(self, addresses: Iterable[str]) -> bool:
+        if self.with_subdomains:
+            return _has_domain_within(self.any_address, addresses)
+        return self.any_address in keys_of(addresses)
 
     def matches_client(self, user: str, client_host: str) -> bool:
         """True if mail with this `Envelope.auth` and `Envelope.client_host` meets `user` and `client`."""
@@ -155,11 +159,25 @@ def keys_of(addresses: Iterable[str]) -> set[str]:
     return keys
 
 
-def covers(key: str, address: str) -> bool:
+def covers(key: str, address: str, with_subdomains: bool = False) -> bool:
     """True if `key`, a result of `address_key`, is the mailbox or the domain of `address`."""
+    if with_subdomains:
+        return _has_domain_within(key, (address,))
     if key.startswith("@"):
         return canonical_address(address).endswith(key)
     return is_same_mailbox(key, address) if address else key == NULL_SENDER
+
+
+def _has_domain_within(key: str, addresses: Iterable[str]) -> bool:
+    """True if one of the addresses is in the domain of `key`, which is `@domain`, or in a subdomain of it."""
+    ends = key, "." + key[1:]
+    for address in addresses:
+        # A search calls this for all mail of a block. A plain address needs no parsing.
+        is_plain = address.isascii() and not address.endswith((".", "]", '"'))
+        name = address.lower() if is_plain else canonical_address(address)
+        if name.endswith(ends) and "@" in name:
+            return True
+    return False
 
 
 def login_key(text: str) -> str:
@@ -266,43 +284,53 @@ def register_functions(connection: apsw.Connection) -> None:
     """Define the SQL functions that `select` needs."""
 
     def aliased(*values: apsw.SQLiteValue) -> str:
-        return msgspec.json.encode(_aliased(str(values[0]), cast(bytes, values[1]))).decode()
+        return msgspec.json.encode(_aliased(str(values[0]), cast(bytes, values[1]), bool(values[2]))).decode()
 
-    connection.create_scalar_function("covers", lambda *values: covers(*map(str, values)), 2, deterministic=True)
-    connection.create_scalar_function("aliased", aliased, 2, deterministic=True)
+    def is_covered(*values: apsw.SQLiteValue) -> bool:
+        return covers(str(values[0]), str(values[1]), bool(values[2]))
+
+    connection.create_scalar_function("covers", is_covered, 3, deterministic=True)
+    connection.create_scalar_function("aliased", aliased, 3, deterministic=True)
 
 
-def _aliased(key: str, extras: bytes) -> list[int]:
+def _aliased(key: str, extras: bytes, with_subdomains: bool) -> list[int]:
     """Return the ordinals of the recipients that were named by an address that `key` covers."""
     try:
         dsn = _decode_extras(extras).dsn
     except msgspec.DecodeError as error:
         raise apsw.CorruptError(f"extras: {error}") from None
     given = {} if dsn is None else dsn.given_addresses()
-    return [ordinal for address, ordinals in given.items() if covers(key, address) for ordinal in ordinals]
+    return [ordinal for address in given if covers(key, address, with_subdomains) for ordinal in given[address]]
 
 
 def _condition(wanted: MailQuery, is_search: bool, *, has_extras: bool) -> str:
+    def has_subdomains(name: str) -> bool:
+        return name == "any_address" and wanted.with_subdomains
+
     def is_covered(column: str, name: str) -> str:
         # A call of Python takes the GIL, so SQLite decides alone where the address is written plainly.
         key: str = getattr(wanted, name)
         if key == NULL_SENDER:
             return f"{column} = ''"
         is_unusual = f"length({column}) < octet_length({column}) OR {column} GLOB '*[\"[]*' OR {column} GLOB '*.'"
-        if key.startswith("@"):
+        if has_subdomains(name):
+            ends = f"(:{name}, '.' || substr(:{name}, 2))"
+            is_equal = f"(lower(substr({column}, -length(:{name}))) IN {ends} AND instr({column}, '@'))"
+        elif key.startswith("@"):
             is_equal = f"lower(substr({column}, -length(:{name}))) = :{name}"
         else:
             is_equal = f"lower({column}) = :{name}"
             end = f"instr(:{name}, '@')"
             is_unusual += f" OR lower(substr({column}, 1, {end})) = substr(:{name}, 1, {end} - 1) || '+'"
-        return f"({is_equal} OR (({is_unusual}) AND covers(:{name}, {column})))"
+        return f"({is_equal} OR (({is_unusual}) AND covers(:{name}, {column}, {has_subdomains(name):d})))"
 
     def has_recipient(name: str) -> str:
         its = "SELECT 1 FROM recipients WHERE message = id" + ("" if is_search else f" AND state IN ({_OPEN_STATES})")
         by_address = f"EXISTS ({its} AND {is_covered('address', name)})"
         if not (has_extras and wanted.by_alias) or (getattr(wanted, name).startswith("@") and not is_search):
             return by_address
-        ordinals = f"SELECT value FROM extras, json_each(aliased(:{name}, content)) WHERE extras.message = messages.id"
+        aliased = f"aliased(:{name}, content, {has_subdomains(name):d})"
+        ordinals = f"SELECT value FROM extras, json_each({aliased}) WHERE extras.message = messages.id"
         return f"({by_address} OR EXISTS ({its} AND ordinal IN ({ordinals})))"
 
     conditions = ["accepted_ms >= :since_ms AND accepted_ms < :until_ms"]
