@@ -16,6 +16,10 @@ from smtpraft.cli.queue import checked_text, filters_of, summary_lines
 
 RESULTS_PER_REQUEST: Final = 200
 _WORD: Final = re.compile(r"[^\W\d]+")
+_ONE_WORD: Final = (
+    "a name, a part of an address or a word of a subject finds nothing: "
+    "search for a whole address, as in ann@example.org, a domain, a queue id or a Message-ID"
+)
 _QUEUE_OR_RECEIVED_ID: Final = re.compile(r"[A-Za-z0-9-]+")
 
 
@@ -71,7 +75,7 @@ def trace(client: ApiClient, arguments: Namespace) -> int:
         verdict = f"{'the answer is incomplete: nothing was found' if notes else 'no such message'} in the cluster"
         begins = f", whose history begins at {_time(found['since'])}" if found["since"] else ""
         if arguments.id is not None and _WORD.fullmatch(arguments.id.strip()):
-            notes.append("a part of an address finds nothing: write all of it, as in ann@example.org, or a domain")
+            notes.append(_ONE_WORD)
         raise CommandError(Exit.NO_SUCH, verdict + begins, *notes)
     for note in notes:
         print(f"smtpraft: {note}", file=sys.stderr)

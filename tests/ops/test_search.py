@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from smtpraft.admin.client.exits import Exit
+from smtpraft.spool.history.keeper import TURNED_OFF
+from smtpraft.spool.history.search import NO_SUBDOMAINS
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, Stage
-from tests.rig.cluster.previous import unbuilt
+from tests.rig.cluster.previous import RELEASES, launch_previous, unbuilt, wait_level
 from tests.rig.cluster.search import search, send_with_id
 from tests.rig.waiting import until
 
@@ -80,3 +82,48 @@ async def test_a_node_that_knows_no_logins_or_clients_adds_no_wrong_results(
         for node in (old, new[0]):
             status, _, errors = await run(node, "user", "disable", "ann@example.org")
             assert (status, "older release" in errors) == (Exit.TEMPFAIL, True)
+
+
+async def test_subdomains_are_searched_during_an_upgrade_and_the_way_back_stays_open(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """One node keeps the level down, and has no history. The other is upgraded, taken back, and upgraded again."""
+    release = unbuilt("fff210f0", tmp_path_factory)
+    settings = {"SMTP__RELAY_NETWORKS": '["127.0.0.1/32"]'}
+    async with Stage(tmp_path, count=2, start=False, settings=PATIENT | settings) as stage:
+        stage.witness.arrived = lambda *_: None  # this mail is not in the journal
+        cluster = stage.cluster
+        old, changing = cluster.nodes
+        launch_previous(old, release, HISTORY__KEEP_S="0", **settings)
+        senders: list[str] = []
+
+        async def found(query: str) -> list[str]:
+            return [result["sender"] for result in await search(stage, changing, query)]
+
+        async def are_delivered() -> bool:
+            return await found("recipient=bob@demo.example&state=delivered") == senders
+
+        for turn, is_new in enumerate((False, True, False, True)):
+            if is_new:
+                cluster.launch(changing)
+            else:
+                launch_previous(changing, release, **settings)
+            for node in cluster.nodes:
+                await cluster.wait_ready(node)
+            await wait_level(cluster, RELEASES["fff210f0"])
+            senders.insert(0, f"ann@mail{turn}.firm.example")
+            assert (await send_with_id(changing, senders[0], "bob@demo.example", f"<{turn}@a>")).startswith("250")
+            assert (await send_with_id(changing, senders[0], "eve@example.net", "<0@a>", "127.0.0.2")).startswith("5")
+            await until(are_delivered, "the delivery")
+            for sender in senders:
+                assert await found(f"q={sender}") == await found(f"q={sender.partition('@')[2]}") == [sender] * 2
+            for state in ("delivered", "refused"):
+                assert await found(f"q=firm.example&state={state}") == (senders if is_new else [])
+            problems = (await changing.api("/v1/search?q=firm.example"))["problems"]
+            expected = [TURNED_OFF, NO_SUBDOMAINS] if is_new else [TURNED_OFF]
+            assert [(each["node"], each["text"]) for each in problems] == [(old.id, text) for text in expected]
+            if is_new:
+                assert await search(stage, old, "q=firm.example") == [], "the new node does only what it is asked"
+                assert f"{old.id}: {NO_SUBDOMAINS}" in (await run(changing, "trace", "firm.example")).stderr
+            stage.terminate(changing)
+            await until(lambda: not changing.running, "the node stops")

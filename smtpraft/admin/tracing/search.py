@@ -1,7 +1,7 @@
 """The route that searches the mail of the cluster, and the filter that it shares with the routes of the queue.
 
 A search by recipient shows only what happened for that recipient. A Message-ID does not find notifications that
-smtpraft wrote.
+smtpraft wrote. Only in `q` does a domain include its subdomains: the filters also select mail to delete.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from smtpraft.spool.history.refusals import RefusedMail
 from smtpraft.spool.history.scanning import NEWEST, SHOWN_RECIPIENTS_MAX, Position, shown_recipients
 from smtpraft.spool.history.search import (
     FILTER_STATES,
+    NOBODY,
     RESULT_STATES,
     RESULTS_MAX,
     FoundMessage,
@@ -48,7 +49,12 @@ _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _IP_ADDRESS: Final = re.compile(r"(?i)\[?(?:\d+\.\d+\.\d+\.\d+|(?:ipv6:)?(?:[\da-f]*:){2}[\da-f:.]*)\]?(?:/\d+)?")
 _FIELD_NAME: Final = re.compile(r"(?i)^(?:message-id:|(?:message_id|trace|client|sender|recipient)=)\s*")  # of the log
 _MESSAGE_ID: Final = re.compile(r"<[^<>\s]+>")
-_NOBODY: Final = "@<"  # no address has this domain
+_ANY_SUBDOMAIN: Final = re.compile(r"(?:\*?@)?\*?\.")  # as in `.example.org` and `*@*.example.org`
+_NOT_SEARCHABLE: Final = (
+    "nothing was found for this text. You can search for one whole address, a domain, an IP address, a queue id, "
+    "a Message-ID or an Idempotency-Key. You cannot search for a subject, a name or words in a message, "
+    "nor with wildcards"
+)
 _NO_KEYS_YET: Final = "keys are recorded and found once all members run this release: finish the upgrade first"
 _CURSOR: Final = re.compile(r"([0-9]{1,18}):([A-Za-z0-9._-]{0,64}):([0-9]{1,18})")
 
@@ -103,7 +109,10 @@ class SearchQuery(FilterView, kw_only=True):
 
     q: Annotated[
         _Text,
-        doc("A queue id, `Received:` id, Message-ID, key or IP address; or an address or domain, also in `From:`."),
+        doc(
+            "A queue id, `Received:` id, Message-ID, key or IP address; or an address or domain, also in `From:`. "
+            "Here, and in no filter, a domain includes its subdomains."
+        ),
     ] = ""
     key: Annotated[_Text, doc("The `Idempotency-Key:` with which a trusted client sent it. Case matters.")] = ""
     after: Annotated[str, doc("`next` of the previous page.")] = ""
@@ -124,7 +133,13 @@ class SearchResultView(Struct, kw_only=True):
     key: Key = None
     subject: Subject = None
     recipients: Annotated[list[str], doc(f"Up to {SHOWN_RECIPIENTS_MAX}; first those that the search names.")] = []
-    about: Annotated[str | None, doc("If set, `state` and `steps` are only those of this address or `@domain`.")] = None
+    about: Annotated[
+        str | None,
+        doc(
+            "If set, `state` and `steps` are only those of this address or `@domain`. "
+            "If `q` has found recipients in several of its subdomains, they all count."
+        ),
+    ] = None
     recipient_count: int = 0
     size_bytes: int | None = None
     client: str = ""
@@ -183,7 +198,7 @@ class SearchHandlers(Handlers):
         if query.key:
             filters = replace(filters, key=self._checked_key(query.key))
         conditions, text = queue.in_cluster_time(filters), query.q.strip()
-        wanted, doubt = _with_text(conditions, text)
+        wanted, is_free_text = _with_text(conditions, text)
         below = _position(query.after) if query.after else NEWEST
         found = await self._search.search(wanted, query.limit, below)
         # A key can look like an id or an IP address, as `2026-0042` does.
@@ -192,8 +207,8 @@ class SearchHandlers(Handlers):
         if may_be_key and not (found.results or found.following) and self._search.knows_keys:
             wanted = replace(conditions, key=as_key)
             found = await self._search.search(wanted, query.limit, below)
-        if doubt and not (found.results or found.following or query.after):
-            raise ApiError(400, f"no mail has this Message-ID or key, and as anything else the text {doubt}")
+        if is_free_text and not (found.results or found.following or query.after):
+            raise ApiError(400, _NOT_SEARCHABLE)
         sees_subjects = caller_of(request).sees_subjects
         pieces = await asyncio.to_thread(_encode, found, wanted, filters.conditions(), queue.to_wall_ms, sees_subjects)
         return await stream(request, pieces, JSON)
@@ -227,33 +242,49 @@ def _user_key(text: str) -> str:
     return login_key(pasted_address(text) if "@" in text else text)
 
 
-def _with_text(wanted: MailQuery, text: str) -> tuple[MailQuery, str]:
+def _with_text(wanted: MailQuery, text: str) -> tuple[MailQuery, bool]:
     """Return `wanted` with the condition that the text of a search box stands for.
 
-    Any text may be a Message-ID or a key. If it can be nothing else, and does not look like a Message-ID, the second
-    result says why.
+    Any text may be a Message-ID or a key. The second result is True if it can be nothing else, and does not look like
+    a Message-ID: a subject, for example.
     """
     if not text:
-        return wanted, ""
+        return wanted, False
     any_key = normal_key(text.encode())
     text = _FIELD_NAME.sub("", text) or text
     if is_received_id(word := pasted_id(text)):
-        return replace(wanted, trace=word), ""
+        return replace(wanted, trace=word), False
     with contextlib.suppress(ValueError):
-        return replace(wanted, number=number_of(parse_message_id(word))), ""
+        return replace(wanted, number=number_of(parse_message_id(word))), False
     if _IP_ADDRESS.fullmatch(text):
         if wanted.client:
             raise ApiError(400, "the text to find is a client's address, and so is the filter client: give only one")
-        return replace(wanted, client=_key("the client's address", text, network_key)), ""
-    message_id = normal_message_id(text).lower()
+        return replace(wanted, client=_key("the client's address", text, network_key)), False
+    wanted = replace(wanted, any_message_id=normal_message_id(text).lower(), any_key=any_key)
     try:
-        is_address = "@" in text or "<" in text or text.lower() == "postmaster"
-        address = text[1:] if text.startswith("*@") else text
-        key = address_key(pasted_address(address)) if is_address else _domain_key(text)
-    except ValueError as error:
-        doubt = "" if _MESSAGE_ID.fullmatch(text) else str(error)
-        return replace(wanted, any_address=_NOBODY, any_message_id=message_id, any_key=any_key), doubt
-    return replace(wanted, any_address=key, any_message_id=message_id, any_key=any_key), ""
+        key, with_subdomains = _any_address(text)
+    except ValueError:
+        return replace(wanted, any_address=NOBODY), not _MESSAGE_ID.fullmatch(text)
+    return replace(wanted, any_address=key, with_subdomains=with_subdomains), False
+
+
+def _any_address(text: str) -> tuple[str, bool]:
+    """Return the key of the address or domain in `text`, and True if it includes subdomains.
+
+    A word without a dot is more often a key or a name than a top-level domain, so `org` has no subdomains. `.org` has.
+
+    Raises:
+        ValueError: `text` is neither an address nor a domain.
+    """
+    is_parent = False
+    if (prefix := _ANY_SUBDOMAIN.match(text)) and "@" not in text[prefix.end() :]:
+        key, is_parent = _domain_key(text[prefix.end() :]), True
+    elif "@" in text or "<" in text or text.lower() == "postmaster":
+        key = address_key(pasted_address(text[1:] if text.startswith("*@") else text))
+    else:
+        key = _domain_key(text)
+    is_name = key.startswith("@") and "@" not in key[1:] and not key.startswith("@[")
+    return key, is_name and (is_parent or "." in key)
 
 
 def _position(cursor: str) -> Position:

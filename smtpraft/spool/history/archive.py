@@ -7,7 +7,8 @@ of each term, and points to blocks: the caller decodes a block, and checks its r
     blocks   the records from `first` to `last`, with a checksum
     terms    the index
     marks    (kind, number) for the rare records that are searched by something that a later record says.
-             Kind 0 marks each block that has all terms: release 0.2.0 indexed neither mailboxes, logins nor clients
+             Two kinds say which terms a block has. Kind 0: mailboxes, logins and clients, which release 0.2.0 did not
+             index. Kind -1: parent domains, which release 0.6.0 did not. Both releases may append to any file
     spans    the ranges of numbers of which the file has all records
 
 An archive is expendable. Its commits are not synced, a file that cannot be opened is deleted, and an operator may
@@ -38,7 +39,8 @@ _PAGE_BYTES: Final = 4096
 _WAL_PAGES_MAX: Final = 1000
 _CACHE_PAGES: Final = 64  # of each open file; a block is written once and rarely read, so more would only take memory
 _BLOCKS_PER_QUERY: Final = 16
-_HAS_ALL_TERMS: Final = 0
+_HAS_PEOPLE: Final = 0
+_HAS_PARENTS: Final = -1
 _NAME: Final = re.compile(r"[0-9]{10}\.db")
 _DAMAGE: Final = (apsw.CorruptError, apsw.NotADBError, apsw.SQLError, apsw.ConstraintError, UnicodeDecodeError)
 
@@ -67,6 +69,8 @@ class IndexQuery(NamedTuple):
     clauses: Clauses = ()
     older: Clauses = ()
     """Takes the place of `clauses` for a file with blocks that release 0.2.0 has indexed."""
+    without_parents: Clauses | None = None
+    """Takes the place of `clauses` for a file with blocks that lack parent domains. None if `clauses` needs none."""
 
 
 class Span(NamedTuple):
@@ -102,7 +106,7 @@ class _File:
     spans: list[Span] = field(default_factory=list)
     size_bytes: int = 0
     connection: apsw.Connection | None = None
-    has_all_terms: bool | None = None  # None until a search asks; our own blocks do not change it
+    is_all_marked: dict[int, bool] = field(default_factory=dict)  # by kind, once asked; our own blocks do not change it
 
     def close(self) -> None:
         connection, self.connection = self.connection, None
@@ -211,7 +215,7 @@ class Archive:
                     row = (last, first, first_ms, zlib.crc32(data), data)
                     execute("INSERT INTO blocks VALUES (?, ?, ?, ?, ?)", row)
                     execute("INSERT INTO terms (rowid, hashes) VALUES (?, ?)", (last, _hashes(terms)))
-                    all_marks = [(_HAS_ALL_TERMS, last), *marks]
+                    all_marks = [(_HAS_PEOPLE, last), (_HAS_PARENTS, last), *marks]
                     file.connection.executemany("INSERT OR IGNORE INTO marks VALUES (?, ?)", all_marks)
                 execute("INSERT OR REPLACE INTO spans VALUES (?, ?, ?, ?)", spans[-1])
             file.spans[-1:] = spans
@@ -309,7 +313,6 @@ class Archive:
         self, query: IndexQuery, *, below: int = NUMBER_MAX, until_ms: int = NUMBER_MAX
     ) -> Iterator[StoredBlock]:
         """Yield, newest first, the blocks that match and that begin below the number `below` and before `until_ms`."""
-        newer, older = map(_expression, query)
         for file in reversed(self._files):
             if not file.spans or file.spans[0].first >= below or file.spans[0].first_ms >= until_ms:
                 continue
@@ -319,7 +322,7 @@ class Archive:
             if not newest:
                 continue
             top = min([*newest, *self._query(file, by_number, below)])[0]
-            match = newer if newer == older or self._has_all_terms(file) else older
+            match = _expression(self._clauses_for(file, query))
             while lasts := self._matching(file, match, top):
                 for (last,) in lasts:
                     if (block := self._block(file, last)) is not None and block.first < below:
@@ -337,11 +340,19 @@ class Archive:
                 yield (self._block(file, last) if found else None) or last
                 number = last + 1
 
-    def _has_all_terms(self, file: _File) -> bool:
-        if file.has_all_terms is None:
+    def _clauses_for(self, file: _File, query: IndexQuery) -> Clauses:
+        """Return the clauses that ask only for terms which all blocks of `file` have."""
+        if query.older != query.clauses and not self._is_all_marked(file, _HAS_PEOPLE):
+            return query.older
+        if query.without_parents is not None and not self._is_all_marked(file, _HAS_PARENTS):
+            return query.without_parents
+        return query.clauses
+
+    def _is_all_marked(self, file: _File, kind: int) -> bool:
+        if kind not in file.is_all_marked:
             statement = "SELECT (SELECT count(*) FROM blocks) = (SELECT count(*) FROM marks WHERE kind = ?)"
-            file.has_all_terms = self._query(file, statement, _HAS_ALL_TERMS) == [(1,)]
-        return file.has_all_terms
+            file.is_all_marked[kind] = self._query(file, statement, kind) == [(1,)]
+        return file.is_all_marked[kind]
 
     def _matching(self, file: _File, match: str, top: int) -> list[Any]:
         if not match:

@@ -82,6 +82,8 @@ class NodeFindings(msgspec.Struct):
     problems: list[HistoryProblem] = []
     knows_people: bool = False
     """False from release 0.2.0, which ignores `user` and `client`, and finds only one spelling of an address."""
+    knows_subdomains: bool = False
+    """False from release 0.6.0 and earlier, which ignore `with_subdomains`."""
 
 
 class NodeStories(msgspec.Struct):
@@ -188,7 +190,8 @@ class HistoryKeeper:
     def find(self, scan: Scan, *, accepted: bool, refused: bool) -> Future[NodeFindings]:
         """Search the accepted mail, the refusals, both, or neither."""
         if not self.is_on:
-            return _finished(NodeFindings(problems=[HistoryProblem(TURNED_OFF, 0)], knows_people=True))
+            problems = [HistoryProblem(TURNED_OFF, 0)]
+            return _finished(NodeFindings(problems=problems, knows_people=True, knows_subdomains=True))
         return self._submit(lambda: self._find(scan, accepted, refused))
 
     def stories(self, numbers: Sequence[int], wanted: MailQuery | None = None) -> Future[NodeStories]:
@@ -359,7 +362,7 @@ class HistoryKeeper:
         spans = [span for span in self._accepted.spans[-SPANS_MAX:] if span.last_ms >= kept_ms]
         spans = [span._replace(first_ms=max(span.first_ms, kept_ms)) for span in spans]
         floor = max(filter(None, (floor, refusals_floor)), default=None)
-        return NodeFindings(messages, refusals, floor, spans, problems, knows_people=True)
+        return NodeFindings(messages, refusals, floor, spans, problems, knows_people=True, knows_subdomains=True)
 
     def _stories(self, numbers: Sequence[int], wanted: MailQuery | None) -> NodeStories:
         damage_count = self.damage_count

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
+from smtpraft.protocols.mail.mailbox import canonical_address
 from smtpraft.spool.history.archive import BLOCK_BYTES, NUMBER_MAX, IndexQuery, StoredBlock
 from smtpraft.spool.selection import NULL_SENDER, MailQuery, covers, keys_of
 from smtpraft.spool.types import DsnRequest, HeaderSummary
@@ -16,6 +17,7 @@ from smtpraft.spool.types import DsnRequest, HeaderSummary
 SCAN_S: Final = 1.0  # after this time, a node answers with what it has found so far
 RECORD_BYTES: Final = 32  # about what a record needs besides its content
 SHOWN_RECIPIENTS_MAX: Final = 100
+PARENT_LABELS_MAX: Final = 5  # a search for a longer domain reads the blocks of its parent with this many labels
 _IPV4_PREFIX: Final = 24  # a search for a wider network reads all blocks
 _IPV6_PREFIX: Final = 48
 
@@ -94,8 +96,8 @@ def in_blocks(records: Sequence[_T], sizes: Iterable[int]) -> Iterator[Sequence[
 def terms_of(senders: set[str], recipients: set[str], message_ids: Iterable[str], traces: Iterable[str]) -> list[str]:
     """Return the terms under which `index_query` finds a block with this mail."""
     return [
-        *map("s".__add__, keys_of(senders)),
-        *map("r".__add__, keys_of(recipients)),
+        *_address_terms("s", senders),
+        *_address_terms("r", recipients),
         *map("m".__add__, map(str.lower, message_ids)),
         *{"t" + trace[:-2] for trace in traces},  # consecutive ids share a term
     ]
@@ -108,8 +110,31 @@ def client_terms(users: set[str], client_hosts: set[str]) -> list[str]:
 
 def summary_terms(summaries: Sequence[HeaderSummary]) -> list[str]:
     """Return the terms under which `index_query` finds a block with mail of these authors and keys."""
-    authors = keys_of({summary.header_from for summary in summaries if summary.header_from})
-    return [*map("f".__add__, authors), *{"k" + summary.key for summary in summaries if summary.key}]
+    authors = {summary.header_from for summary in summaries if summary.header_from}
+    return [*_address_terms("f", authors), *{"k" + summary.key for summary in summaries if summary.key}]
+
+
+def _address_terms(role: str, addresses: set[str]) -> list[str]:
+    """Return the terms of the mailboxes and their domains in this role, and those of the parent domains in any role."""
+    keys = keys_of(addresses)
+    return [*map(role.__add__, keys), *map("p".__add__, _parent_domains(keys))]
+
+
+def _parent_domains(keys: set[str]) -> set[str]:
+    """Return the indexed parents of the domains among `keys`. Each step drops one label of all distinct names."""
+    names = set(map(_indexed_parent, {key.partition(".")[2] for key in keys if key[:1] == "@"}))
+    parents: set[str] = set()
+    while names := names - {""}:
+        parents |= names
+        names = {name.partition(".")[2] for name in names}
+    return parents
+
+
+def _indexed_parent(domain: str) -> str:
+    """Return the name under which the index has the subdomains of `domain`: itself, or its last labels."""
+    if domain.count(".") < PARENT_LABELS_MAX:
+        return domain
+    return ".".join(domain.rsplit(".", PARENT_LABELS_MAX)[1:])
 
 
 def _network_term(host: str) -> str:
@@ -131,7 +156,12 @@ def index_query(wanted: MailQuery) -> IndexQuery:
         network = ipaddress.ip_network(wanted.client)
         if network.prefixlen >= (_IPV4_PREFIX if network.version == 4 else _IPV6_PREFIX):
             clauses.append([_network_term(str(network.network_address))])
-    return IndexQuery(clauses, _clauses(wanted, _older_key))
+    older = _clauses(wanted, _older_key)
+    if wanted.with_subdomains:
+        # Where the index lacks parent domains, only the other conditions can narrow the search.
+        within = [*_any_terms(wanted, wanted.any_address), "p" + _indexed_parent(wanted.any_address[1:])]
+        return IndexQuery([*clauses, within], older, without_parents=clauses)
+    return IndexQuery(clauses, older)
 
 
 def _older_key(key: str) -> str:
@@ -141,9 +171,9 @@ def _older_key(key: str) -> str:
 
 
 def _clauses(wanted: MailQuery, indexed: Callable[[str], str]) -> list[list[str]]:
-    sender, recipient, domain, either = map(
-        indexed, (wanted.sender, wanted.recipient, wanted.domain, wanted.any_address)
-    )
+    """Return the clauses for addresses, ids and keys, except that for a domain with its subdomains."""
+    sender, recipient, domain = map(indexed, (wanted.sender, wanted.recipient, wanted.domain))
+    either = "" if wanted.with_subdomains else indexed(wanted.any_address)
     clauses = (
         (sender, ["s" + sender]),
         (recipient, ["r" + recipient]),
@@ -151,21 +181,37 @@ def _clauses(wanted: MailQuery, indexed: Callable[[str], str]) -> list[list[str]
         (wanted.message_id, ["m" + wanted.message_id]),
         (wanted.trace, ["t" + wanted.trace[:-2]]),
         (wanted.key, ["k" + wanted.key]),
-        (either, ["s" + either, "r" + either, "f" + either, "m" + wanted.any_message_id, "k" + wanted.any_key]),
+        (either, _any_terms(wanted, either)),
     )
     return [terms for value, terms in clauses if value]
 
 
+def _any_terms(wanted: MailQuery, key: str) -> list[str]:
+    return ["s" + key, "r" + key, "f" + key, "m" + wanted.any_message_id, "k" + wanted.any_key]
+
+
 def asked_recipients(wanted: MailQuery, sender: str, recipients: Sequence[str], dsn: DsnRequest | None) -> Asked | None:
     """Return the recipients that a search is about. None stands for the whole message, as for its sender."""
-    keys = [key for key in (wanted.any_address, wanted.domain) if key and not covers(key, sender)]
-    for key in filter(None, (wanted.recipient, *keys)):
-        ordinals = {ordinal for ordinal, address in enumerate(recipients) if covers(key, address)}
+    keys = [(wanted.recipient, False)] if wanted.recipient else []
+    for key, with_subdomains in ((wanted.any_address, wanted.with_subdomains), (wanted.domain, False)):
+        if key and not covers(key, sender, with_subdomains):
+            keys.append((key, with_subdomains))
+    for key, with_subdomains in keys:
+        ordinals = {ordinal for ordinal, address in enumerate(recipients) if covers(key, address, with_subdomains)}
+        addresses = [recipients[ordinal] for ordinal in ordinals]
         for address, reached in dsn.given_addresses().items() if dsn else ():
-            ordinals.update(reached if covers(key, address) else ())
+            if covers(key, address, with_subdomains):
+                ordinals.update(reached)
+                addresses.append(address)
         if 0 < len(ordinals) < len(recipients):
-            return Asked(key, frozenset(ordinals))
+            return Asked(_narrowed(key, addresses) if with_subdomains else key, frozenset(ordinals))
     return None
+
+
+def _narrowed(key: str, addresses: Sequence[str]) -> str:
+    """Return the `@domain` that all addresses have, so that the filter `recipient` finds them again; else `key`."""
+    first = "@" + canonical_address(addresses[0]).rpartition("@")[2]
+    return first if all(covers(first, address) for address in addresses) else key
 
 
 def shown_recipients(recipients: Sequence[str], asked: Asked | None) -> list[str]:

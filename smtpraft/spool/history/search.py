@@ -4,13 +4,14 @@
 2. The queue adds the messages that are older than the histories, and says what state a message is in.
 3. The stories come from this node's history, and from the others where that has a gap.
 
-A search for a network wider than /24 (IPv6: /48) is slow, because it reads much of the history. These warnings say what
-a result may lack:
+A search for a network wider than /24 (IPv6: /48) is slow, because it reads much of the history. So is a search for
+subdomains in files that release 0.6.0 has written. These warnings say what a result may lack:
 
 - `no answer from node-2`: The node is down or slow, or its smtpraft version lacks this search filter. Mail that this
   node refused is missing from the result
 - `node-2: it has no refusals from before this time`: The node lost its disk, or `history.refusals_max_bytes` is too
   small
+- `node-2: it runs an older release, which …`: The node has searched its own history less widely than was asked
 - `node-2: …`: The node's history is turned off, damaged, deleted, out of space, or lagging
 - `no node that answers has the history from … to …`: All nodes lost the same part of the history. Mail that left the
   queue during that time has the state `unknown`. A node that is killed loses up to half a second of history
@@ -24,7 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -61,6 +62,12 @@ RESULT_STATES: Final = ("waiting", "held", "delivered", "returned", "deleted", "
 FILTER_STATES: Final = (*STATES_IN_QUEUE, "delivered", "returned", "deleted", "refused")
 RESULTS_MAX: Final = 200
 ONE_SPELLING: Final = "it runs an older release, which misses other spellings of an address among its refusals"
+NO_SUBDOMAINS: Final = (
+    "it runs an older release, which does not search subdomains: to find all mail, upgrade the node, "
+    "or search for each subdomain by its full name"
+)
+NOBODY: Final = "@<"
+"""An `any_address` that no address has. Only `any_message_id` and `any_key` can then find mail."""
 READ_INDEX_S: Final = 1.0
 SUMMARIES_S: Final = 1.0  # a history that hangs must not hold up the list of the queue
 SEARCH_S: Final = 3.0  # no further round begins after this time
@@ -182,7 +189,7 @@ class MailSearch:
     async def _add_round(self, page: SearchResults, scan: Scan) -> None:
         """Add the next results to `page`, as far down as all sources have looked."""
         wanted = scan.wanted
-        needs_history = bool(wanted.message_id or wanted.trace or wanted.key)
+        needs_history = bool(wanted.message_id or wanted.trace or wanted.key) or wanted.any_address == NOBODY
         is_in_queue = wanted.state in STATES_IN_QUEUE
         request = FindRequest(
             scan,
@@ -193,6 +200,9 @@ class MailSearch:
             members_of(self._node), page.unanswered, lambda node: self._node.ask(node, FIND, request)
         )
         _discount_older(answers, wanted, page.unanswered, has_refusals=request.refused)
+        exact_nodes = {node for node in answers if wanted.with_subdomains and not answers[node].knows_subdomains}
+        for node in exact_nodes:
+            answers[node].problems.append(HistoryProblem(NO_SUBDOMAINS, 0))
         page.problems |= {node: answer.problems for node, answer in answers.items() if answer.problems}
         page.spans = joined([span for answer in answers.values() for span in answer.spans])
         found: dict[Position, RefusedMail | None] = {}
@@ -200,8 +210,9 @@ class MailSearch:
             found |= dict.fromkeys(answer.messages) | dict(answer.refusals)
         floors = [answer.floor for answer in answers.values()]
         if (is_in_queue or not wanted.state) and not needs_history:
-            is_covered = page.spans and not is_in_queue and self._me in answers and self._me not in page.problems
-            queued, floor = await self._find_queued(scan, page.spans[-1].first_ms if is_covered else NUMBER_MAX)
+            searched = joined([span for node in answers.keys() - exact_nodes for span in answers[node].spans])
+            is_covered = searched and not is_in_queue and self._me in answers and self._me not in page.problems
+            queued, floor = await self._find_queued(scan, searched[-1].first_ms if is_covered else NUMBER_MAX)
             found |= dict.fromkeys(queued)
             floors.append(floor)
         page.following = floor = max(filter(None, floors), default=None)
@@ -212,7 +223,7 @@ class MailSearch:
         numbers = [position.number for position in positions if not position.node]
         # The queue first: the history already has the end of a message that has left it.
         infos = {number_of(info.id): info for info in await self.queue.numbered(numbers)}
-        stories = await self._stories(numbers, wanted, infos, page.unanswered)
+        stories = await self._stories(numbers, wanted, infos, page.unanswered, exact_nodes)
         for position in positions:
             if (refusal := found[position]) is not None:
                 page.results.append((position, refusal))
@@ -242,15 +253,22 @@ class MailSearch:
                 return found, Position(at_ms, "", before)
 
     async def _stories(
-        self, numbers: Sequence[int], wanted: MailQuery, infos: Mapping[int, MessageInfo], unanswered: set[NodeId]
+        self,
+        numbers: Sequence[int],
+        wanted: MailQuery,
+        infos: Mapping[int, MessageInfo],
+        unanswered: set[NodeId],
+        exact_nodes: Collection[NodeId] = (),
     ) -> dict[int, Story]:
+        """Collect the stories. `exact_nodes` would leave out recipients in subdomains, so they are asked for all."""
         parts: dict[int, list[Story]] = {number: [] for number in numbers}
 
         async def collect(node: NodeId, some: Sequence[int]) -> int:
             whole_from = 0
             step = len(some) if node == self._me else STORIES_PER_REQUEST
             for at in range(0, len(some), step):
-                answer = await self._node.ask(node, STORIES, StoriesRequest(list(some[at : at + step]), wanted))
+                request = StoriesRequest(list(some[at : at + step]), None if node in exact_nodes else wanted)
+                answer = await self._node.ask(node, STORIES, request)
                 whole_from = max(whole_from, answer.whole_from)
                 for story in answer.stories:
                     parts[story.number].append(story)

@@ -23,15 +23,16 @@ ADDRESSES = (
 )
 HOPELESS = (
     *("bob@example.org, Ann <ann@example.org>", "ann@example.org, <>"),
-    *("from <a@example.com> to <b@example.net>", "a@example.com, b@example.com", "shop*@example.com", "*.example.com"),
+    *("from <a@example.com> to <b@example.net>", "a@example.com, b@example.com", "shop*@example.com", "shop.*.com"),
+    *(".", "*.", "..example.com"),
     *("The Shop shop@example.com", "shop@", "Your order", "mx.example.net[192.0.2.25]", "shop@exa mple.com"),
 )
 
 
 @pytest.mark.parametrize("text", ADDRESSES)
 def test_an_address_is_found_in_what_surrounds_it(text: str) -> None:
-    wanted, doubt = _with_text(MailQuery(), text)
-    assert (wanted.any_address, doubt) == ("shop@example.com", "")
+    wanted, is_free_text = _with_text(MailQuery(), text)
+    assert (wanted.any_address, wanted.with_subdomains, is_free_text) == ("shop@example.com", False, False)
     assert FilterView(sender=text).mail_query(()).sender == "shop@example.com"
 
 
@@ -55,8 +56,31 @@ def test_an_address_is_found_in_what_surrounds_it(text: str) -> None:
     ],
 )
 def test_other_text_becomes_its_condition(text: str, field: str, value: object) -> None:
-    wanted, doubt = _with_text(MailQuery(), text)
-    assert (getattr(wanted, field), doubt) == (value, "")
+    wanted, is_free_text = _with_text(MailQuery(), text)
+    assert (getattr(wanted, field), is_free_text) == (value, False)
+
+
+@pytest.mark.parametrize(
+    ("text", "key", "with_subdomains"),
+    [
+        *(
+            (text, "@shop.example", True)
+            for text in ("shop.example", "SHOP.Example.", "@shop.example", "shop。example")
+        ),
+        *((f"{prefix}shop.example", "@shop.example", True) for prefix in ("*@", ".", "*.", "@.", "*@*.")),
+        (".Bücher.example", "@xn--bcher-kva.example", True),
+        (".org", "@org", True),
+        ("org", "@org", False),
+        ("invoice-4711", "@invoice-4711", False),
+        ("@[192.0.2.7]", "@[192.0.2.7]", False),
+        (".ann@shop.example", ".ann@shop.example", False),
+        (".@shop.example", ".@shop.example", False),
+        ('"@a.example"@shop.example', "@a.example@shop.example", False),
+    ],
+)
+def test_a_domain_includes_its_subdomains_however_it_is_written(text: str, key: str, with_subdomains: bool) -> None:
+    wanted, is_free_text = _with_text(MailQuery(), text)
+    assert (wanted.any_address, wanted.with_subdomains, is_free_text) == (key, with_subdomains, False)
 
 
 @pytest.mark.parametrize("text", HOPELESS)
@@ -71,3 +95,7 @@ def test_a_filter_does_not_guess_at_a_wildcard() -> None:
     """Filters also delete mail."""
     with pytest.raises(ApiError, match=r"@example\.org for a domain"):
         FilterView(recipient="*@example.com").mail_query(())
+    for name in ("sender", "recipient", "domain", "user", "client"):
+        for text in ("*.example.com", ".example.com", "@.example.com"):
+            with pytest.raises(ApiError, match=name):
+                FilterView(**{name: text}).mail_query(())
