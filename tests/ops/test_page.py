@@ -380,7 +380,7 @@ def test_a_view_has_a_url_and_only_the_shown_one_is_polled(page: Page, rig: Page
     page.wait("document.getElementById('waiting').checkVisibility()")
     assert page.value("#search-text") == ""
     page.open(f"{url_of(rig.nodes[0])}#mail?state=%22&within=x&q=%ff{quote(MARKUP)}")
-    page.wait_text("#search-status", "no mail has this Message-ID")
+    page.wait_text("#search-status", "You cannot search for a subject")
     page.open(f"{url_of(rig.nodes[0])}#constructor")
     page.wait_text("#views [aria-current]", "Status")
 

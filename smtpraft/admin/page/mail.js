@@ -121,6 +121,7 @@ async function withHoldReason(result) {
 async function findMessage(id, about) {
   const answer = await talk(`/v1/search?q=${id}${about ? `&recipient=${encodeURIComponent(about)}` : ""}`);
   const result = answer.results?.find((one) => one.id === id);
+  if (!result && answer.ok && about?.startsWith("@")) return findMessage(id);  // its recipients are in several subdomains
   return { ...answer, result: result && await withHoldReason(result) };
 }
 function replaceResult(result) {
@@ -150,7 +151,7 @@ function drawResults() {
     open: () => openStory(search.results[place].id, search.results[place]),
   }));
   const isPart = ["q", "user"].some((name) => /^\p{L}[^@:\s]*$/u.test(query.get(name) || "") && !query.get(name).includes("."));
-  const hint = isPart ? "A part of an address finds nothing: write all of it, as in ann@example.org, or a domain." : "Try the recipient’s address, the sender’s domain, or fewer filters.";
+  const hint = isPart ? "A part of an address finds nothing, nor does a name or a word of a subject. Search for a whole address, as in ann@example.org, a domain, a queue id or a Message-ID." : "Try the recipient’s address, the sender’s domain, or fewer filters.";
   redraw("result-rows", rows.length || !answer ? rows : [emptyRow(MAIL_COLUMNS, "No mail matches", hint)]);
   offerResults(results);
 }
