@@ -1,7 +1,9 @@
-"""What the history costs, and how fast it is searched: `python -m benches.history cost|index|search|relay`.
+"""What the history costs, and how fast it is searched: `python -m benches.history cost|index|domains|search|relay`.
 
     cost     processor time per message of applying ordinary mail on one node, with and without the history
     index    writes the history of a million messages directly, then times searches by sender, `From:` and key
+    domains  writes that history with and without the terms of parent domains, in turn, then compares the processor
+             time of searches for a domain with and without its subdomains
     search   sends a million messages through three nodes, then times searches and counts the elections
     relay    the real-mail row `relay`, with the history on and off in turn: half an hour; needs what
              `make bench-peers` needs
@@ -13,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import itertools
 import math
 import operator
@@ -25,9 +28,11 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
+from unittest import mock
 from urllib.parse import urlencode
 
 import uvloop
+from msgspec.structs import replace
 
 from benches.system.realmail import suite
 from smtpraft import fastlog
@@ -36,13 +41,15 @@ from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.config import HistorySettings
 from smtpraft.spool import commands
+from smtpraft.spool.history import archive as archives
+from smtpraft.spool.history import scanning
 from smtpraft.spool.history.accepted import append_journal, find_accepted
 from smtpraft.spool.history.archive import Archive
 from smtpraft.spool.history.keeper import DiskLimits, HistoryKeeper
-from smtpraft.spool.history.scanning import NEWEST, Scan
+from smtpraft.spool.history.scanning import NEWEST, Position, Scan
 from smtpraft.spool.history_journal import JournalBatch, JournalRecord
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.selection import MailQuery
+from smtpraft.spool.selection import MailQuery, keys_of
 from smtpraft.spool.types import ORDINAL_BITS, Envelope, HeaderSummary, Outcome, RecipientState, Result, id_of_entry
 from smtpraft.tools.bench.cluster import BenchCluster
 from smtpraft.tools.bench.figures import Figures
@@ -54,6 +61,7 @@ BATCH_MESSAGES: Final = 750  # what a node applies at once at 1,500 messages a s
 REPORT_MESSAGES: Final = 25
 CLIENTS: Final = 60
 SEARCHES: Final = 30
+PAGE: Final = 21  # what a node is asked for, to fill the API's default page
 RELAY_ROUNDS: Final = 4  # of each pass
 LEVEL_S: Final = 3.0  # until the nodes put Message-IDs into the log
 
@@ -143,6 +151,15 @@ def cost(directory: Path, count: int) -> None:
     print(f"the history takes {on_us - off_us:.1f} µs and {size_bytes:.0f} bytes a message")
 
 
+def _journal(numbers: range, envelopes: Sequence[Envelope]) -> JournalBatch:
+    headers = (commands.encode_header(commands.accept_header(envelope)) for envelope in envelopes)
+    records = [
+        JournalRecord(commands.ACCEPT, number << ORDINAL_BITS, number, NODE, header)
+        for number, header in zip(numbers, headers, strict=True)
+    ]
+    return JournalBatch(numbers[0], numbers[-1], numbers[0], numbers[-1], records)
+
+
 def index(directory: Path, count: int) -> None:
     """Time only what differs between the kinds of search: one node's scan of its archive."""
     settings = HistorySettings()
@@ -150,12 +167,7 @@ def index(directory: Path, count: int) -> None:
     archive.open()
     for first in range(1, count + 1, BATCH_MESSAGES):
         numbers = range(first, min(first + BATCH_MESSAGES, count + 1))
-        headers = (commands.encode_header(commands.accept_header(_envelope(each, f"key-{each}"))) for each in numbers)
-        records = [
-            JournalRecord(commands.ACCEPT, number << ORDINAL_BITS, number, NODE, header)
-            for number, header in zip(numbers, headers, strict=True)
-        ]
-        append_journal(archive, JournalBatch(first, numbers[-1], first, numbers[-1], records))
+        append_journal(archive, _journal(numbers, [_envelope(each, f"key-{each}") for each in numbers]))
     times_ms: dict[str, list[float]] = {}
     for number in random.Random(1).sample(range(1, count + 1), 10 * SEARCHES):
         sender, author = mail_of(number)[0], author_of(number)
@@ -175,6 +187,106 @@ def index(directory: Path, count: int) -> None:
         print(f"{name:10} median {statistics.median(each):6.1f} ms, slowest {max(each):6.1f} ms")
     print(f"{count} acceptances take {archive.size_bytes / count:.0f} bytes each")
     archive.close()
+
+
+def _firm_envelope(number: int) -> Envelope:
+    """Return mail from a subdomain of one of 1,000 firms. Two senders have 1 % of the mail each, and one has one."""
+    if number == 2:
+        domain = "mail.rare.example"
+    elif number % 100 == 0:
+        domain = f"customer{number}.many.example"
+    elif number % 100 == 1:
+        domain = "one.example"
+    else:
+        domain = f"mail.firm{number % 1000}.example"
+    return replace(_envelope(number), sender=f"bounce-{number}@{domain}")
+
+
+@contextlib.contextmanager
+def _without_parents() -> Iterator[None]:
+    """Write the index as release 0.6.0 does."""
+
+    def address_terms(role: str, addresses: set[str]) -> list[str]:
+        return list(map(role.__add__, keys_of(addresses)))
+
+    with (
+        mock.patch.object(scanning, "_address_terms", address_terms),
+        mock.patch.object(archives, "_HAS_PARENTS", archives._HAS_PEOPLE),
+    ):
+        yield
+
+
+def _write_both(old: Archive, new: Archive, count: int) -> None:
+    took_us: dict[Archive, list[float]] = {old: [], new: []}
+    for turn, first in enumerate(range(1, count + 1, BATCH_MESSAGES)):
+        numbers = range(first, min(first + BATCH_MESSAGES, count + 1))
+        batch = _journal(numbers, list(map(_firm_envelope, numbers)))
+        for archive in (old, new) if turn % 2 else (new, old):
+            with _without_parents() if archive is old else contextlib.nullcontext():
+                began_s = time.process_time()
+                append_journal(archive, batch)
+                took_us[archive].append((time.process_time() - began_s) / len(numbers) * 1e6)
+    for name, archive in (("without", old), ("with", new)):
+        archive.open()  # closing moves the write-ahead log into the file
+        median_us, mean_us = statistics.median(took_us[archive]), statistics.mean(took_us[archive])
+        print(
+            f"writing {name} parent domains: median {median_us:.2f} µs, mean {mean_us:.2f} µs "
+            f"and {archive.size_bytes / count:.1f} bytes a message"
+        )
+
+
+def _first_page(archive: Archive, wanted: MailQuery) -> tuple[float, int]:
+    """Return the processor time in ms until a page is full or the archive is exhausted, and the number of results."""
+    began_s, count = time.process_time(), 0
+    below: Position | None = NEWEST
+    while below is not None and count < PAGE:
+        found, below = find_accepted(archive, Scan(wanted, below, PAGE - count))
+        archive.end_reading()
+        count += len(found)
+    return (time.process_time() - began_s) * 1000, count
+
+
+def _as_text(domain: str, *, with_subdomains: bool) -> MailQuery:
+    return MailQuery(
+        any_address="@" + domain, with_subdomains=with_subdomains, any_message_id=f"<{domain}>", any_key=domain
+    )
+
+
+def domains(directory: Path, count: int) -> None:
+    """Time one node's scan. In each row, the exact searches name a domain that has as much mail as the wider one."""
+    settings = HistorySettings()
+    old, new = (Archive(directory / name, settings.keep_s * 1000, settings.max_bytes, print) for name in ("old", "new"))
+    old.open()
+    new.open()
+    _write_both(old, new, count)
+    rows = {
+        "no mail": ("nobody.example", "nobody.example"),
+        "one message": ("mail.rare.example", "rare.example"),
+        "0.1 %, no subdomain": ("domain7.example", "domain7.example"),
+        "0.1 %, one subdomain": ("mail.firm7.example", "firm7.example"),
+        f"1 %, {count // 100:,} subdomains": ("one.example", "many.example"),
+    }
+    print(f"{'median processor time':26}{'domain=':>10}{'exact q=':>10}{'q=':>10}   q= ÷ each")
+    for name, (exact, parent) in rows.items():
+        searches = [
+            (old, MailQuery(domain="@" + exact)),
+            (old, _as_text(exact, with_subdomains=False)),
+            (new, _as_text(parent, with_subdomains=True)),
+        ]
+        runs: list[list[tuple[float, int]]] = [[] for _ in searches]
+        for turn in range(SEARCHES):
+            for place in random.Random(turn).sample(range(len(searches)), len(searches)):
+                runs[place].append(_first_page(*searches[place]))
+        (found_count,) = {found for run in runs for _, found in run}
+        assert (found_count == 0) == (name == "no mail"), name
+        times_ms = [statistics.median(took_ms for took_ms, _ in run) for run in runs]
+        ratios = " ".join(f"{times_ms[-1] / took_ms:.2f}" for took_ms in times_ms[:-1])
+        print(f"{name:26}{''.join(f'{took_ms:7.2f} ms' for took_ms in times_ms)}   {ratios}")
+    took_ms, found_count = _first_page(old, _as_text("rare.example", with_subdomains=True))
+    assert found_count == 1
+    print(f"reading all {count} messages, in files without parent domains: {took_ms / 1000:.1f} s")
+    old.close()
+    new.close()
 
 
 async def _send(ports: Sequence[int], count: int) -> None:
@@ -263,7 +375,13 @@ def _median_with_interval(samples: Sequence[float]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    runs = {"cost": (cost, 150_000), "index": (index, 1_000_000), "search": (search, 1_000_000), "relay": (relay, 40)}
+    runs = {
+        "cost": (cost, 150_000),
+        "index": (index, 1_000_000),
+        "domains": (domains, 1_000_000),
+        "search": (search, 1_000_000),
+        "relay": (relay, 40),
+    }
     parser.add_argument("what", choices=runs)
     parser.add_argument("--count", type=int, help="messages, a multiple of 3000 for cost; for relay, passes")
     arguments = parser.parse_args()
