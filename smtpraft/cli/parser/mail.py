@@ -40,7 +40,7 @@ def trace(commands: Commands) -> None:
         "id",
         metavar="WHAT",
         nargs="?",
-        help="a queue id, Received id, Message-ID, key, address (also in From:) or domain",
+        help="a queue id, Received id, Message-ID, key, address (also in From:) or domain with its subdomains",
     )
     parser.add_argument("--idempotency-key", metavar="KEY", help="only mail that was sent with this key")
     parser.add_argument("--limit", metavar="N", type=positive, default=20, help="show the newest N results (20)")
