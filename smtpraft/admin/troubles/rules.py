@@ -158,6 +158,7 @@ class TroubleView(Struct):
     details: Annotated[list[str], doc("Lines for people. They may quote the replies of other servers.")]
     remedy: Annotated[str, doc("What to do. Commands and settings stand between backticks.")]
     actions: list[ActionView] = []
+    mail_states: Annotated[list[str], doc("The values of the filter `state` that list the mail it is about.")] = []
 
 
 class TroublesView(Struct):
@@ -377,6 +378,7 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
             _reasons(name, {node: outage.reason for node, outage in seen.items()}),
             f"{remedy.format(what)} No mail is lost meanwhile; `smtpraft queue flush` then sends what waits.",
             [_RETRY] if waiting else [],
+            _mail_states(waiting=waiting),
         )
 
 
@@ -403,6 +405,7 @@ def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
             _reasons(name, {node: route.reason for node, route in seen.items()}),
             f"{remedy} This ends when the route is changed or takes most mail again; failures count for up to a day.",
             [_RETRY] if is_waiting else [],
+            _mail_states(waiting=is_waiting, returned=any(route.count for route in found)),
         )
 
 
@@ -475,6 +478,7 @@ def _losses(facts: ClusterFacts) -> Iterator[TroubleView]:
             f"See why with `smtpraft queue list --state kept`. If a relay refuses the sender, {_SEND_AS}. Then run "
             f"{_RELEASE}, or delete what is not wanted.",
             [ActionView("Release", effect, "/v1/queue/release", {"filter": {"state": "kept"}})],
+            mail_states=["kept"],
         )
     if of_strangers.messages:
         yield TroubleView(
@@ -484,6 +488,7 @@ def _losses(facts: ClusterFacts) -> Iterator[TroubleView]:
             [f"{_count(of_strangers.messages, 'message', 'messages')} so far.", *_last(of_strangers)],
             f"If a relay refuses the sender, {_SEND_AS}. If the senders are forged, refuse their mail when it arrives: "
             "see `smtp.recipients`, and the filters. This ends an hour after the last such message.",
+            mail_states=["returned"],
         )
     if looped.messages:
         yield TroubleView(
@@ -493,6 +498,7 @@ def _losses(facts: ClusterFacts) -> Iterator[TroubleView]:
             [f"{_count(looped.messages, 'message', 'messages')} so far.", *_last(looped)],
             "If a route's `send_as` address is an alias, let it lead to a local mailbox: `smtpraft config check` names "
             "it. `smtpraft trace --state returned` finds the messages. This ends an hour after the last one.",
+            mail_states=["returned"],
         )
 
 
@@ -503,9 +509,8 @@ def _routine_losses(facts: ClusterFacts) -> Iterator[TroubleView]:
     if kept.messages:
         count = _count(kept.messages, "forwarded or misaddressed message", "forwarded or misaddressed messages")
         title = f"{count} failed: kept for a week"
-        yield TroubleView(
-            "kept", _NOTICE, title, [why, *_last(kept)], f"See `smtpraft queue list --state kept`. {remedy}"
-        )
+        remedy = f"See `smtpraft queue list --state kept`. {remedy}"
+        yield TroubleView("kept", _NOTICE, title, [why, *_last(kept)], remedy, mail_states=["kept"])
     for gone, title in (
         (losses.dropped_routine, "Forwarded or misaddressed mail was kept, and is now deleted"),
         (
@@ -682,6 +687,7 @@ def _harm(facts: ClusterFacts) -> Iterator[TroubleView]:
         [f"The most frequent reply: {reply}"],
         remedy,
         [_MARK_REPAIRED if returned else _RETRY],
+        _mail_states(waiting=aged, returned=returned),
     )
 
 
@@ -695,6 +701,7 @@ def _queue(facts: ClusterFacts) -> Iterator[TroubleView]:
             ["Processing such a message fails. It does not expire, and its sender is not notified."],
             "See why with `smtpraft queue list --state poison`, and report it as a bug. Then release or delete it.",
             [ActionView("Release", effect, "/v1/queue/release", {"filter": {"state": "poison"}})],
+            mail_states=["poison"],
         )
     if facts.suspended:
         shown = list(facts.suspended.items())[:SUSPENSIONS_MAX]
@@ -709,6 +716,7 @@ def _queue(facts: ClusterFacts) -> Iterator[TroubleView]:
                 ActionView(f"Resume {name}", effect, "/v1/destinations/resume", {"destination": name})
                 for name, _ in shown
             ],
+            _mail_states(waiting=facts.mail.waiting),
         )
 
 
@@ -801,6 +809,7 @@ def _restored(facts: ClusterFacts) -> Iterator[TroubleView]:
             ["If the old cluster still ran, both would deliver the mail that was in the backup."],
             "Make sure that all machines of the old cluster are off, then run `smtpraft restore --old-cluster-is-off`.",
             [ActionView("The old cluster is off", effect, "/v1/restore/finish", {})],
+            _mail_states(waiting=facts.mail.waiting),
         )
 
 
@@ -1054,6 +1063,11 @@ RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
     *(_erasing, _backups, _mailbox_copies, _load),
 ]
+
+
+def _mail_states(**counts: int) -> list[str]:
+    """Return the states that have mail."""
+    return [state for state, count in counts.items() if count]
 
 
 def _reload(node: str) -> ActionView:

@@ -262,6 +262,22 @@ def test_waiting_and_returned_mail_add_up_and_the_remedy_names_both() -> None:
     assert "`smtpraft queue list` and `smtpraft trace --state returned`" in trouble.remedy
 
 
+@pytest.mark.parametrize(
+    ("own", "states"),
+    [
+        (STORE, ["waiting"]),
+        (NodeCondition(outages=[ServerOutage("store", "lmtp://store:24", "connection refused", 0)]), []),
+        (NodeCondition(refusing=[RefusingRoute("mx", "mx:", "554 blocked", 7)]), ["returned"]),
+        (NodeCondition(returned_messages=5), ["returned"]),
+        (NodeCondition(aged_messages=3, returned_messages=2), ["waiting", "returned"]),
+        (BROKEN_FILTER, []),
+    ],
+)
+def test_a_trouble_names_the_states_of_its_mail(own: NodeCondition, states: list[str]) -> None:
+    (trouble,) = judged(conditions={"a": own}).troubles
+    assert trouble.mail_states == states
+
+
 def test_a_filter_has_failed_until_a_window_passes_without_a_failure() -> None:
     failures = FilterFailures()
     failures.observe({("f", "mail", "fail"): 1, ("g", "data", "refuse"): 9}, 0)
