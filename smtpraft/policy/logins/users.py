@@ -160,6 +160,10 @@ class Users:
         known = self._records.of(Space.USERS)
         return [_person(name, known[name]) for name in sorted(known, key=lambda name: name.rpartition("@")[::-1])]
 
+    def __contains__(self, name: str) -> bool:
+        """True if the canonical name `name` has an account. Thread-safe."""
+        return name in self._records.of(Space.USERS)
+
     def names(self) -> Sequence[str]:
         """Return all user names, unordered; see `Records.keys`."""
         return self._records.keys(Space.USERS)
