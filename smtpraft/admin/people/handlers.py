@@ -14,13 +14,13 @@ import operator
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import groupby, islice
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final, Generic, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.people.sideeffects import SideEffects
-from smtpraft.admin.requests import FieldRule, PageQuery
+from smtpraft.admin.requests import FieldRule, PageQuery, decimal
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, Time, choices, doc
 from smtpraft.config import Config, ListenerRole, parse_listener
@@ -75,12 +75,35 @@ _Domains = Annotated[
     FieldRule("send $name, a list of up to 1000 domains", after=lambda domains: list(map(_unicode, domains))),
 ]
 _Grants = Annotated[list[str], doc("Addresses and @domains that the user may also send as, in canonical form.")]
+_Total = Annotated[int, doc("With `total=1`: the number of entries that match, on all pages.")]
+_SKIP_DIGITS: Final = 9
+
+
+def _skip_count(text: str) -> int | None:
+    return decimal(text, _SKIP_DIGITS)
 
 
 class PeopleQuery(PageQuery, kw_only=True):
     """The query of the lists of users, aliases and bans."""
 
     match: Annotated[str, doc("List only entries that contain this text, ignoring case.")] = ""
+
+
+class NumberedPageQuery(PeopleQuery, kw_only=True):
+    """The query of a list whose pages can also be reached by their number."""
+
+    skip: Annotated[
+        int,
+        Meta(ge=0, le=10**_SKIP_DIGITS - 1, description="Leave out this many entries before the page."),
+        FieldRule("skip must be a number", before=_skip_count),
+    ] = 0
+    total: Annotated[Literal["0", "1"], doc("1: also count all entries that match.")] = "0"
+
+
+class UsersQuery(NumberedPageQuery, kw_only=True):
+    """The query of the list of users."""
+
+    disabled: Annotated[Literal["0", "1"], doc("1: list only disabled users.")] = "0"
 
 
 class UserRequest(Struct):
@@ -278,6 +301,7 @@ class UserPageView(Struct):
     users: list[UserView]
     next: Cursor
     at_dovecot: Annotated[bool, doc("True if Dovecot has the accounts: most users are not listed.")] | UnsetType = UNSET
+    total: _Total | UnsetType = UNSET
 
 
 class AliasPageView(Struct):
@@ -285,6 +309,7 @@ class AliasPageView(Struct):
 
     aliases: list[AliasView]
     next: Cursor
+    total: _Total | UnsetType = UNSET
 
 
 class BanPageView(Struct):
@@ -292,6 +317,14 @@ class BanPageView(Struct):
 
     bans: list[BanView]
     next: Cursor
+
+
+class _PeoplePage(NamedTuple, Generic[_Item]):
+    """A page of users, aliases or bans."""
+
+    entries: list[_Item]
+    cursor: str | None
+    total: int | UnsetType
 
 
 class PeopleHandlers(Handlers):
@@ -336,12 +369,13 @@ class PeopleHandlers(Handlers):
     # ---- users ------------------------------------------------------------------------------------------------------
 
     @get("/v1/users", AccessRole.OPERATE)
-    async def list_users(self, query: PeopleQuery) -> UserPageView:
+    async def list_users(self, query: UsersQuery) -> UserPageView:
         """List the users. Dovecot users are listed if they have a grant, or are disabled."""
         await self._catch_up_if_asked(query)
         names = (self._users.names(), self._grants.names(), self._disabled.names())
-        users, cursor = await self._page(query, "users", names, self._user_view)
-        return UserPageView(users, cursor, bool(self._logins.elsewhere) or UNSET)
+        is_listed = self._disabled.__contains__ if query.disabled == "1" else self._is_user
+        page = await self._page(query, "users", names, self._user_view, is_listed=is_listed)
+        return UserPageView(page.entries, page.cursor, bool(self._logins.elsewhere) or UNSET, page.total)
 
     @post("/v1/users/add", errors=(404, 409))
     async def add_user(self, body: AddUserRequest) -> AddedUserView:
@@ -513,7 +547,7 @@ class PeopleHandlers(Handlers):
     # ---- aliases ----------------------------------------------------------------------------------------------------
 
     @get("/v1/aliases", AccessRole.OPERATE)
-    async def list_aliases(self, query: PeopleQuery) -> AliasPageView:
+    async def list_aliases(self, query: NumberedPageQuery) -> AliasPageView:
         """List the aliases. `match` searches their targets too."""
         await self._catch_up_if_asked(query)
         names = (self._aliases.names(),)
@@ -598,7 +632,8 @@ class PeopleHandlers(Handlers):
             ban = bans[network]
             return BanView(network, self._time(ban.since_ms), self._time(ban.until_ms), ban.failures, ban.times)
 
-        return BanPageView(*await self._page(query, "bans", (tuple(bans),), view))
+        page = await self._page(query, "bans", (tuple(bans),), view)
+        return BanPageView(page.entries, page.cursor)
 
     @post("/v1/bans/delete", errors=(404, 409))
     async def delete_ban(self, body: BannedNetwork) -> BannedNetwork:
@@ -621,26 +656,42 @@ class PeopleHandlers(Handlers):
         names: Sequence[Sequence[str]],
         view: Callable[[str], _Item | None],
         texts: Callable[[str], Sequence[str]] = lambda name: (name,),
-    ) -> tuple[list[_Item], str | None]:
-        """Return the views of one page of `names`, and the cursor of the next page.
+        is_listed: Callable[[str], bool] = lambda name: True,
+    ) -> _PeoplePage[_Item]:
+        """Return one page of those `names` for which `is_listed` is True.
 
-        `texts` returns the texts of an entry that `query.match` is searched in. `view` returns None to skip a name.
+        `texts` returns the texts of an entry that `query.match` is searched in. `view` returns None for an entry that
+        was deleted a moment ago.
         """
         limit, match = query.limit, query.match.lower()
+        skip = query.skip if isinstance(query, NumberedPageQuery) else 0
+        wants_total = isinstance(query, NumberedPageQuery) and query.total == "1"
 
-        def page() -> tuple[list[_Item], str | None]:
-            later = self._sorted[kind].after(query.after, names)
-            matching = (name for name in later if not match or any(match in text.lower() for text in texts(name)))
-            views = ((name, one) for name in matching if (one := view(name)) is not None)
+        def matching(after: str) -> Iterator[str]:
+            for name in self._sorted[kind].after(after, names):
+                if (not match or any(match in text.lower() for text in texts(name))) and is_listed(name):
+                    yield name
+
+        def page() -> _PeoplePage[_Item]:
+            later = islice(matching(query.after), skip, None)
+            views = ((name, one) for name in later if (one := view(name)) is not None)
             found = list(islice(views, limit + 1))
-            return [one for _, one in found[:limit]], found[limit - 1][0] if len(found) > limit else None
+            return _PeoplePage(
+                entries=[one for _, one in found[:limit]],
+                cursor=found[limit - 1][0] if len(found) > limit else None,
+                total=sum(1 for _ in matching("")) if wants_total else UNSET,
+            )
 
         return await asyncio.to_thread(page)  # there may be 100,000 names
 
+    def _is_user(self, name: str) -> bool:
+        """False for a login of which the cluster knows only that it once was disabled."""
+        return name in self._users or name in self._disabled or bool(self._grants.of(name))
+
     def _user_view(self, name: str) -> UserView | None:
-        person, grants = self._users.get(name), self._grants.of(name)
-        if person is None and not grants and name not in self._disabled:
+        if not self._is_user(name):
             return None
+        person, grants = self._users.get(name), self._grants.of(name)
         apps = person.app_passwords if person else []
         return UserView(
             name=name,

@@ -181,6 +181,28 @@ async def test_lists_come_in_pages_and_find_a_text(tmp_path: Path) -> None:
         assert (await ask(session, "/v1/aliases?limit=0"))[0] == 400
 
 
+async def test_lists_are_counted_and_entered_at_any_page_and_disabled_users_listed_alone(tmp_path: Path) -> None:
+    async with daemon(tmp_path) as (node, session):
+        names = [f"user{number}@example.org" for number in range(6)]
+        for name in names:
+            await node.mail.accounts.logins.users.add(name, "")
+        for action, number in (("disable", 1), ("disable", 4), ("disable", 5), ("delete", 5)):
+            assert (await ask(session, f"/v1/users/{action}", {"name": names[number]}))[0] == 200
+        for query, wanted, total in (
+            ("limit=2&skip=2", names[2:4], 5),
+            ("skip=5", [], 5),
+            (f"after={names[1]}&skip=1", names[3:5], 5),
+            ("disabled=1", [names[1], names[4]], 2),
+            ("disabled=1&match=USER4", [names[4]], 1),
+        ):
+            _, page = await ask(session, f"/v1/users?total=1&{query}")
+            assert ([user["name"] for user in page["users"]], page["total"]) == (wanted, total), query
+        assert "total" not in (await ask(session, "/v1/users"))[1]
+        assert (await ask(session, "/v1/aliases?total=1"))[1] == {"aliases": [], "next": None, "total": 0}
+        for query in ("skip=-1", "skip=x", "skip=1000000000", "disabled=yes"):
+            assert (await ask(session, f"/v1/users?{query}"))[0] == 400, query
+
+
 async def test_operators_who_add_to_one_alias_at_once_lose_nothing(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (_, session):
         targets = [f"{number}@example.com" for number in range(4)]
