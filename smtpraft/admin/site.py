@@ -9,7 +9,7 @@ import asyncio
 import importlib.resources
 import logging
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from aiohttp import web
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -53,6 +53,7 @@ _FILES: Final = {
     "people.js": ("people.js", "rules.js"),
 }
 """The files in `page/` that are joined into each served file."""
+_STREAM_HEADERS: Final = {"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 _EVENT_ID_DIGITS: Final = 18
 _EVENT_ID_ERROR: Final = "after must be the id of an event"
 
@@ -101,6 +102,7 @@ class EventsQuery(Struct):
         ]
         | UnsetType
     ) = UNSET
+    follow: Annotated[Literal["0", "1"], doc("0: send the stored events and one overview, and then end.")] = "1"
 
 
 class HeadersView(Struct):
@@ -192,13 +194,13 @@ class StatusPages(Handlers):
         after = _last_event_id(request) if query.after is UNSET else query.after
         if request.method == "HEAD":
             return web.Response(headers={"Content-Type": "text/event-stream"})
+        if query.follow == "0":
+            return await self._events_so_far(request, topics, after)
         try:
             listener = self._feed.listen(topics, after)
         except TooManyListeners as error:
             raise ApiError(503, str(error), "too-many-listeners") from None
-        response = web.StreamResponse(
-            headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-        )
+        response = web.StreamResponse(headers=_STREAM_HEADERS)
         try:
             await response.prepare(request)
             await self._stream(request, response, listener, "overview" in topics)
@@ -208,6 +210,14 @@ class StatusPages(Handlers):
         finally:
             self._feed.remove(listener)
         return response
+
+    async def _events_so_far(self, request: web.Request, topics: Sequence[str], after: int | None) -> web.Response:
+        """Answer a client that polls. It keeps no connection busy, and does not count as a listener."""
+        events = [] if after is None else self._feed.kept_after(topics, after)
+        text = "".join(map(_event, events))
+        if "overview" in topics:
+            text += _sse("overview", await self._overview.current(request, fresh=bool(events)))
+        return web.Response(body=text.encode(), headers=_STREAM_HEADERS)
 
     async def _stream(
         self, request: web.Request, response: web.StreamResponse, listener: EventListener, overview: bool

@@ -134,13 +134,16 @@ class Feed:
             raise TooManyListeners(f"{LISTENERS_MAX} listen already")
         listener = EventListener(topics)
         if after is not None:
-            if after > self._number:
-                after = 0  # the number is from an earlier process whose clock was ahead
-            for event in self.kept:
-                if event.number > after and event.topic in listener.topics:
-                    listener.offer(event)
+            for event in self.kept_after(topics, after):
+                listener.offer(event)
         self.listeners.add(listener)
         return listener
+
+    def kept_after(self, topics: Collection[str], after: int) -> list[Event]:
+        """Return the stored events of these topics whose numbers are higher than `after`."""
+        if after > self._number:
+            after = 0  # the number is from an earlier process whose clock was ahead
+        return [event for event in self.kept if event.number > after and event.topic in topics]
 
     def remove(self, listener: EventListener) -> None:
         """Remove a listener whose stream has ended."""

@@ -90,6 +90,21 @@ async def test_events_report_queue_changes_and_end_with_the_node(tmp_path: Path)
                 assert answer.status == 400
 
 
+async def test_a_client_that_polls_gets_each_event_once_and_needs_no_stream(tmp_path: Path) -> None:
+    async with daemon(tmp_path) as (node, session):
+        feed = node.monitoring.feed
+        for _ in range(feeds.LISTENERS_MAX):
+            feed.listen([])
+        after = feed.kept[-1].number
+        for text in ("first", "second"):
+            feed.publish("cluster", "test", text)
+            async with session.get(f"/v1/events?topics=cluster,overview&follow=0&after={after}") as answer:
+                *events, (last, _) = await read_events(answer, "the end of the answer")
+            assert last == "overview"
+            assert [event["text"] for _, event in events if event["kind"] == "test"] == [text]
+            after = events[-1][1]["id"]
+
+
 async def test_events_count_the_arrival_of_mail_that_leaves_in_the_same_batch(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (node, _):
         feed = feeds.Feed()
