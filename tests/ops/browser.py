@@ -146,6 +146,12 @@ class Page:
         """Return the texts of the elements that match and are not hidden."""
         return list(self.run(f"{_all(selector)}.filter(one => one.checkVisibility()).map(one => one.textContent)"))
 
+    def on_screen(self, selector: str) -> list[str]:
+        """Return the texts of the elements that match, and that are wholly in sight without scrolling."""
+        inside = "box => box.top >= 0 && box.left >= 0 && box.bottom <= innerHeight && box.right <= innerWidth"
+        in_sight = f"one => one.checkVisibility() && ({inside})(one.getBoundingClientRect())"
+        return list(self.run(f"{_all(selector)}.filter({in_sight}).map(one => one.textContent)"))
+
     def wait_text(self, selector: str, part: str) -> None:
         """Return when an element that matches has `part` in its text."""
         began = time.monotonic()

@@ -1,7 +1,7 @@
 """Take the README's picture: `python -m tests.ops.picture [SECONDS]`.
 
-Three nodes relay mail for SECONDS (295, which fills the chart). Near the end the leader is killed, and the status
-page of another node is photographed while the mail goes on.
+Three nodes, of which a backup is made, relay mail for SECONDS (295, which fills the chart). Near the end the leader is
+killed, and the status page of another node is photographed while the mail goes on.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from smtpraft.cli.entry import main
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Stage
 from tests.rig.smtp_client import send
@@ -24,13 +25,15 @@ from .browser import browser
 
 PICTURE: Final = Path(__file__).parents[2] / "docs" / "images" / "failover.png"
 OPEN_S: Final = 5.0
-AFTER_S: Final = 20.0
+AFTER_S: Final = 60.0
 PAUSE_S: Final = 0.15  # between messages, on average
 
 
 async def take(directory: Path, seconds: float) -> None:
     async with Stage(directory) as stage:
         stage.witness.arrived = lambda *_: None
+        settings = str(stage.cluster.nodes[0].directory / "smtpraft.toml")
+        assert await asyncio.to_thread(main, ["backup", str(directory / "backup"), "--config", settings]) == 0
         sending = asyncio.create_task(_send(stage))
         await asyncio.sleep(seconds - AFTER_S - OPEN_S)
         leader = await stage.cluster.leader()
@@ -63,6 +66,7 @@ def _watch(directory: Path, node: DemoNode, leader: DemoNode) -> None:
         time.sleep(AFTER_S)
         page.wait_text("#verdict", "is missing")
         page.run("loadCharts()")
+        assert page.count("#notices li") == 0, page.text("#notices")
         bottom = page.run("document.getElementById('nodes').getBoundingClientRect().bottom + scrollY")
         page.look(1100, round(bottom) + 14)
         page.run("scrollTo(0, 0)")

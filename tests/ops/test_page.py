@@ -5,6 +5,7 @@ The page is that of node-1. Troubles are caused on other nodes, because the head
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import smtplib
@@ -30,6 +31,7 @@ HEALTHY: Final = "Healthy"
 BUSY: Final = "451 4.2.1 the mailbox is locked"
 MARKUP: Final = "<img src=x onerror=window.hacked=1>"
 DESKTOP: Final = (1360, 900)
+LAPTOP: Final = (1366, 768)
 
 
 @pytest.fixture(scope="module")
@@ -245,8 +247,7 @@ def test_held_mail_does_not_wait_and_the_change_shows_with_its_author(page: Page
     page.wait_text(f"#held-rows [data-id='{message}']", "held")
     page.wait_text("#waiting-rows", "No mail is waiting")
     page.follow("Status")
-    page.wait_text("#tiles", "Waiting0and 1 held")
-    page.wait_text("#destination-rows", "Nothing waits")
+    page.wait_text("#tiles", "Waiting0nothing waitsHeld1")
     page.wait_text("#events", f"1 message held: {message}by an operator at 127.0.0.1, on node-3")
 
 
@@ -322,6 +323,7 @@ def test_a_message_is_found_and_held_by_keyboard(page: Page, rig: PageCluster) -
     page.press(" ", code=32, text=" ")
     assert page.shown("[data-release]") == ["Release 1 message…"]
     page.follow("Status")
+    tab_to("matches('#chart-legend input')")
     tab_to("name === 'period'")
     page.press("ArrowRight", code=39)
     page.wait_text("#chart-note", "half hour")
@@ -373,7 +375,7 @@ def test_a_view_has_a_url_and_only_the_shown_one_is_polled(page: Page, rig: Page
     assert page.count("#no-document:not([hidden])") == 1
     first = len(page.requested)
     until_blocking(lambda: asked().count("/v1/queue") >= 5, "the other views would have polled by now")
-    assert set(asked()) == {"/v1/queue"}
+    assert set(asked()) == {"/v1/queue", "/v1/events"}
     search(page, "bert@example.org")
     assert page.run("location.hash") == "#mail?q=bert@example.org"
     page.run("history.back()")
@@ -452,15 +454,29 @@ def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, rig
         page.click("#periods label", period)
         page.wait_text("#chart-note", step)
         wanted = [str(total) for total in totals(third, period.lower())]
-        until_blocking(lambda wanted=wanted: page.text("#chart-mail b").split()[:5] == wanted, period)
-        assert all(page.count(f"[data-series={name}] rect") for name in series)
-    counts = "[...document.querySelectorAll('.tile strong, #chart-mail b')].map(one => one.textContent)"
+        until_blocking(lambda wanted=wanted: page.text("#chart-legend b").split()[:5] == wanted, period)
+        assert all(page.count(f"[data-series={name}] rect") for name in series[1:])
+    counts = "[...document.querySelectorAll('.tile strong, #chart-legend b')].map(one => one.textContent)"
     shown = page.run(f"(charts.hour = null, drawTiles(last), loadCharts()).then(() => {counts})")
     assert shown[:2] == shown[4:6], "the tiles change with the chart"
     page.click("#periods label", "5 min")
     page.wait_text("#chart-note", "3 seconds")
     rig.send(second, "bert@example.org")
-    until_blocking(lambda: page.count("[data-series=accepted] rect"), "a bar in the last five minutes")
+    until_blocking(lambda: page.count("[data-series=delivered] rect"), "a bar in the last five minutes")
+
+
+def test_the_chart_has_one_scale_and_a_series_can_be_left_out(page: Page) -> None:
+    page.wait("Boolean(charts.hour)")
+    hour = {name: [0] * 60 for name in ("deferred", "told to retry")}
+    hour |= {"accepted": [12] * 60, "delivered": [10] * 60, "returned": [2] * 60, "refused": [0] * 59 + [188]}
+    page.run(f"(draw => (drawCharts = () => (Object.assign(charts.hour, {json.dumps(hour)}), draw()))())(drawCharts)")
+    assert page.shown("#chart-legend li") == ["720 accepted", "600 delivered", "120 returned", "188 refused"]
+    assert page.shown("#chart-mail .scale span") == ["200", "100", "0"]
+    newest = "[...document.querySelectorAll('[data-series] rect:last-child')].map(one => one.height.baseVal.value)"
+    assert page.run(newest) == [5, 2, 94], "the shares of the scale; a bar has at least 2 %"
+    page.click("#chart-legend label", "refused")
+    assert page.shown("#chart-mail .scale span") == ["12", "6", "0"]
+    assert page.count("[data-series=refused]") == 0
 
 
 def test_one_outlier_does_not_flatten_the_latency_chart(page: Page, pictures: Path) -> None:
@@ -473,6 +489,7 @@ def test_one_outlier_does_not_flatten_the_latency_chart(page: Page, pictures: Pa
     page.run(f"Object.assign(charts.hour, {json.dumps(hour | latency)}); drawCharts(); drawCharts = () => null")
     assert page.text("#chart-ack .scale span").split("\n") == ["20 ms", "10 ms", "0 ms"]
     assert page.text("#latency-note") == "1 value lies above the scale, up to 9\u202f000 ms."
+    page.click("#latency summary", "Time to accept a message: usually 3 ms")
     in_three_looks(page, pictures / "healthy")
 
 
@@ -503,6 +520,25 @@ def test_rafts_numbers_and_the_other_nodes_are_one_click_away(page: Page, rig: P
     page.open(url_of(rig.nodes[0]))
 
 
+def test_the_footer_shows_the_metrics_to_a_page_with_a_token(page: Page) -> None:
+    page.click("footer button", "Metrics")
+    page.wait_text("#change[open] #metrics-text", "smtpraft_ready 1")
+    page.press("Escape", code=27)
+    page.wait("document.activeElement.id === 'metrics'")
+
+
+def test_more_windows_than_the_browser_has_connections_all_work(page: Page, rig: PageCluster) -> None:
+    """Over HTTP/1.1, a browser opens six connections to one host."""
+    name = deferred(rig)
+    with contextlib.ExitStack() as windows:
+        for _ in range(7):
+            window = windows.enter_context(page.another_window())
+            window.open(f"{url_of(rig.nodes[0])}#token={OPERATOR_TOKEN}")
+            window.wait_text("#live", "live from node-1")
+        search(window, name)
+        window.wait_text("#search-status", "1 result")
+
+
 # ---- the headline ----
 
 
@@ -517,17 +553,19 @@ def test_the_headline_shows_a_dead_mail_store(
     page.wait_text("#verdict.bad", "The mail store is down: 1 message waits")
     page.wait_text("#troubles", reason)
     assert "smtpraft queue flush" in page.text("#troubles .remedy code")
-    page.wait_text("#destination-rows", "…; next try")
+    page.wait_text("#destination-rows", "…next try at")
     assert not re.search(r"\d\s[AP]M", page.text("body"))
     assert rig.ask(rig.nodes[2], "/v1/troubles")["headline"] == page.text("#verdict")
-    page.wait_text("#figures", "in the last hour; 1 message waits")
+    page.wait_text(".tile.bad", "Waiting1the oldest for")
+    assert page.text("#troubles summary").endswith(reason), "the headline has the title, and the line says why"
     token = ["--token-file", str(rig.cluster.directory / "read")]
     assert main(["status", "--endpoints", f"127.0.0.1:{rig.nodes[2].admin_port}", *token]) == 0
     assert reason in capsys.readouterr().err
     page.wait_text("#events [data-kind=outage]", f"421 4.3.0 {MARKUP}")
     in_three_looks(page, pictures / "store-down")
     page.click("#troubles a", "Show the waiting mail")
-    page.wait_text("#waiting-rows", "bert@example.org")
+    assert page.run("location.hash") == "#mail?state=waiting"
+    until_blocking(lambda: any("bert@example.org" in row for row in page.shown("main tr")), "the waiting mail")
     page.click("#banner")
     rig.store.rule = replying()
     use_remedy(page, "Retry now")
@@ -584,7 +622,7 @@ def test_the_headline_shows_an_ageing_queue_but_not_a_few_messages_for_a_dead_do
     deferred(rig)  # the routes add up, so a fifth message would be a trouble
     until_blocking(lambda: rig.ask(first, "/v1/overview")["queue"]["oldest_age_s"] > AGED_S + 1.5)
     page.wait_text("#destination-rows", "down")
-    page.wait_text("#most-mail-rows", "mx:direct.example")
+    page.wait_text("#destination-rows [href='#mail?state=waiting&domain=direct.example']", "3")
     assert page.text("#verdict") == HEALTHY
     rig.store.rule = replying(dot="452 4.2.2 the mailbox is full")
     for number in range(5):
@@ -602,10 +640,23 @@ def test_a_healthy_page_shows_the_destinations_with_waiting_or_returned_mail_and
     rig.send(rig.nodes[1], "full@example.org")
     for node in rig.nodes:
         rig.send(node, "nobody@example.net")
-    page.wait_text("#most-mail-rows", "550 5.1.1 no such mailbox")
-    page.wait_text("#most-mail-rows", marked_up[:100])
+    page.wait_text("#destination-rows", "550 5.1.1 no such mailbox")
+    page.wait_text("#destination-rows", marked_up[:100])
     assert page.text("#verdict") == HEALTHY
     in_three_looks(page, pictures / "most-mail")
+
+
+def test_the_trouble_about_returned_mail_links_to_the_returned_mail(page: Page, rig: PageCluster) -> None:
+    rig.relay.rule = replying(dot="554 5.7.1 it looks like spam")
+    for number in range(5):  # spread out, so that no node takes the relay for broken
+        wait_step(rig, rig.send(rig.nodes[number % 3], f"lost{number}@example.net", sender="ann@example.org"), "done")
+    page.wait_text("#troubles [data-kind=ageing] summary", "it looks like spam")
+    assert page.shown("#troubles [data-kind=ageing] a") == ["Show the returned mail"]
+    page.click("#troubles [data-kind=ageing] a")
+    until_blocking(lambda: any("lost4@example.net" in row for row in page.shown("main tr")), "the returned mail")
+    page.follow("Status")
+    use_remedy(page, "Mark as repaired")
+    page.wait_text("#verdict.good", HEALTHY)
 
 
 def test_the_headline_shows_a_poison_message(page: Page, rig: PageCluster, pictures: Path) -> None:
@@ -756,6 +807,8 @@ def test_a_domain_is_added_and_its_revision_is_shown_and_undone(
     page.wait_text("#domain-list", "example.org")
     assert "hacked" not in page.text("[data-view=settings], [data-kind=change], [data-kind=config]")
     assert page.shown("main button, main nav a") == ["Check again"]
+    page.wait_text("#domain-list summary", "What an operator can do")
+    assert page.shown("main code") == []
 
 
 def test_of_two_who_edit_the_document_the_second_is_told_and_keeps_the_text(
@@ -782,18 +835,19 @@ def test_of_two_who_edit_the_document_the_second_is_told_and_keeps_the_text(
         other.wait_text("#document-conflict .diff ins", first.strip())
         in_three_looks(other, pictures / "conflict")
         other.follow("Status", "Settings")
-        other.click("#document-review")
-        other.wait_text("#document-error", "Somebody else")
+        assert other.count("#document-review:enabled") == 0
         assert other.value("#document-text") == second + document["text"]
         assert adopted.ask(adopted.nodes[2], "/v1/config")["text"] == first + document["text"]
 
-        other.click("#document-conflict button")
-        other.click("#document-review")
+        replace = f"Replace revision {document['revision'] + 1} with my text"
+        other.click("#document-conflict button", replace)
         other.wait_text("#change[open] .diff del", first.strip())
+        assert "undoes each later change" in other.text("#change .callout")
         other.click("#change-cancel")
         other.write("#document-text", first)
-        other.click("#document-review")
+        other.click("#document-conflict button", replace)
         confirm(other)
+        other.wait("document.activeElement.matches('[data-panel=settings] .card')")  # its button is gone
         both = first + second + document["text"]
         assert adopted.ask(adopted.nodes[2], "/v1/config")["text"] == both
         until_blocking(lambda: page.value("#document-text") == both, "an editor without changes follows")
@@ -804,7 +858,10 @@ def test_a_refused_document_stays_in_the_editor(page: Page, adopted: PageCluster
     text = adopted.ask(adopted.nodes[0], "/v1/config")["text"]
     page.follow("Settings")
     page.wait_text("#document-note", "Revision")
-    for line, reason in (("unknown = 1\n", "document:1"), ('auth.users = "dovecot:/run/auth"\n', "does not allow")):
+    for line, reason in (
+        ("unknown = 1\n", "Line 1: unknown section"),
+        ('auth.users = "dovecot:/run/auth"\n', "does not allow"),
+    ):
         page.write("#document-text", line)
         page.click("#document-review")
         page.wait_text("#document-error", reason)
@@ -812,6 +869,28 @@ def test_a_refused_document_stays_in_the_editor(page: Page, adopted: PageCluster
         page.click("#document-discard")
         confirm(page)
         assert page.value("#document-text") == text
+
+
+def test_an_error_in_the_document_leads_to_its_numbered_line(page: Page, adopted: PageCluster, pictures: Path) -> None:
+    page.follow("Settings")
+    page.wait_text("#document-note", "Revision")
+    page.write("#document-text", f"# {'a long comment ' * 30}\n" * 79 + "unknown = 1\n")
+    page.click("#document-review")
+    page.click("#document-error button", "Line 80")
+    assert page.run("getSelection().toString()") == "unknown = 1"
+    assert page.text("#line-numbers mark") == "80"
+    assert page.text("#line-numbers").split()[-1] == str(page.value("#document-text").count("\n") + 1)
+    page.wait("""(() => {
+      const box = document.getElementById('document-text'), style = getComputedStyle(box);
+      const line = parseFloat(style.paddingTop) + 79.5 * parseFloat(style.lineHeight) - box.scrollTop;
+      const mark = document.querySelector('#line-numbers mark').getBoundingClientRect();
+      const number = (mark.top + mark.bottom) / 2 - box.getBoundingClientRect().top;
+      return Math.abs(line - number) < 3 && line > 0 && line < box.clientHeight;
+    })()""")
+    in_three_looks(page, pictures / "line-numbers", whole=False)
+    page.click("#document-discard")
+    confirm(page)
+    assert page.count("#line-numbers mark") == 0
 
 
 @pytest.fixture
@@ -919,6 +998,57 @@ def test_a_helpdesk_finds_releases_and_blocks_and_the_record_names_it(
             assert "Added to the list block: b-0f3@bounces.example" in envelope
             assert "Added to the list block:from: late@shop.example" in author
             assert f"3 messages released: {', '.join(chosen)}" in released
+
+
+def test_four_troubles_and_the_figures_fit_a_laptop_and_their_advice_unfolds(
+    page: Page, adopted: PageCluster, pictures: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rig, node = adopted, adopted.nodes[1]
+    helpdesk = add_token(rig, capsys, "hugo", "helpdesk").split()[0]
+    wait_step(rig, rig.send(node, "bert@example.org"), "delivered")  # the node now knows that this mailbox exists
+    rig.relay.rule = replying(dot="554 5.2.252 SendAsDenied")
+    rig.send(node, "dora@example.net")
+    page.wait_text("#troubles [data-kind=kept]", "kept for a week")
+    rig.relay.rule = replying()
+    rig.send(node, "dora@example.net", rest=POISON)
+    page.wait_text("#troubles [data-kind=poison]", "held as poison")
+    rig.ask(node, "/v1/destinations/suspend", {"destination": "direct.example"})
+    rig.store.rule = replying(always=f"421 4.3.0 the volume is not mounted, {'and then some more, ' * 15}the end")
+    rig.send(node, "bert@example.org")
+
+    page.look(*LAPTOP)
+    for token, role, buttons in (
+        (helpdesk, "helpdesk", []),
+        (OPERATOR_TOKEN, "operate", ["Retry now", "Release", "Release", "Resume mx:direct.example"]),
+    ):
+        change_token(page, token, role)
+        page.follow("Status")
+        page.wait_text("#verdict.bad", "The mail store is down: 1 message waits")
+        page.run("scrollTo(0, 0)")
+        titles = [trouble["title"] for trouble in rig.ask(node, "/v1/troubles")["troubles"]]
+        assert len(titles) == 4
+        assert page.on_screen("#verdict, #troubles summary b") == [titles[0], *titles]
+        assert len(page.on_screen("#troubles > li")) == len(page.on_screen(".tile")) == 4
+        assert page.on_screen("#troubles button") == buttons
+        assert page.on_screen("#troubles a") == [
+            f"Show the {state} mail" for state in ("waiting", "kept", "poison", "waiting")
+        ]
+        assert page.count("[data-kind=suspended] [href='#mail?state=waiting&domain=direct.example']") == 1
+        assert page.shown("main code, .remedy") == []
+        assert "smtpraft " not in page.run("document.querySelector('main').innerText")
+        assert page.shown("footer button") == (["Metrics"] if role == "operate" else [])
+        page.photograph(pictures / f"four-troubles-{role}.png", whole=False)
+
+    page.run("document.querySelector('#troubles [data-kind=kept] summary').focus()")
+    page.press("Enter", code=13, text="\r")
+    (advice,) = page.shown(".remedy")
+    assert "smtpraft queue list --state kept" in advice
+    use_remedy(page, "Resume")
+    page.wait("!document.querySelector('#troubles [data-kind=suspended]')")
+    assert page.shown(".remedy") == [advice], "it stays unfolded while the list changes"
+    assert page.run("document.querySelector('main').contains(document.activeElement)")
+    rig.store.rule = replying()
+    rig.ask(node, "/v1/queue/flush", {"all": True})
 
 
 def test_a_revoked_token_ends_its_page_and_outcomes_cannot_log_in(

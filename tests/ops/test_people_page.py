@@ -11,16 +11,19 @@ from typing import Final
 import pytest
 
 from smtpraft.cluster.base.level import LEVEL
+from smtpraft.spool.importing import USERS_PER_BATCH
 from tests.rig.cluster.daemon import daemon
-from tests.rig.programs import screenshots
+from tests.rig.programs import needed, screenshots
 from tests.rig.smtp_client import send
-from tests.rig.waiting import until
+from tests.rig.waiting import until, until_blocking
 
 from .browser import Page, browser
+from .page_cluster import OPERATOR_TOKEN, page_cluster, url_of
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
 
 EVIL: Final = "<img src=x onerror=window.hacked=1>"
+HASH: Final = "{SSHA}c2FsdGVkIGRpZ2VzdCBvZiBhIHBhc3N3b3Jk"
 
 
 async def test_an_operator_adds_users_and_aliases_and_lifts_bans(tmp_path: Path) -> None:
@@ -86,6 +89,7 @@ def _operate(tmp_path: Path, address: str) -> None:
         _click(page, "Revoke: @example.org of ann@example.org")
         _confirm(page)
 
+        page.follow("Aliases")
         _click(page, "Change: sales@example.org")
         page.photograph(where / "people-alias.png")
         _fill(page, targets="bert@example.org\nann")
@@ -93,6 +97,7 @@ def _operate(tmp_path: Path, address: str) -> None:
         _fill(page, targets="bert@example.org\nann@example.org")
         _confirm(page)
         page.wait("document.getElementById('alias-rows').textContent.includes('bert@example.org, ann@example.org')")
+        page.follow("Users")
         page.photograph(where / "people-light.png")
         page.look(1360, 900, dark=True)
         page.photograph(where / "people-dark.png")
@@ -137,12 +142,14 @@ def _find_and_change(tmp_path: Path, address: str) -> None:
         page.open(address)
         page.wait("document.getElementById('live').classList.contains('on')")
         _open_by_keyboard(page)
+        page.follow("Aliases")
         _click(page, "Add an alias")
         _fill(page, name="info@example.org", targets="bert@example.org")
         _confirm(page)
         _click(page, "Delete: sales@example.org")
         _confirm(page)
 
+        page.follow("Users")
         page.click("#find")
         page.call("Input.insertText", text="bert")
         page.wait("!document.getElementById('user-rows').textContent.includes('ann@example.org')")
@@ -152,6 +159,59 @@ def _find_and_change(tmp_path: Path, address: str) -> None:
         _click(page, "Delete: phone of bert@example.org")
         _confirm(page)
         assert page.complaints == []
+
+
+def test_an_operator_reaches_the_last_of_5000_users_by_page_by_name_and_as_disabled(tmp_path: Path) -> None:
+    needed("chromium", "chromium")
+    names = [f"user{number:04}@example.org" for number in range(1, 5001)]
+    (tmp_path / "nodes").mkdir()
+    with page_cluster(tmp_path / "nodes") as rig, browser(tmp_path) as page:
+        source = {"table": "users", "source": "ldap"}
+        for start in range(0, len(names), USERS_PER_BATCH):
+            rows = [{"name": name, "values": [HASH]} for name in names[start : start + USERS_PER_BATCH]]
+            rig.ask(rig.nodes[1], "/v1/imports/put", source | {"rows": rows})
+        rig.ask(rig.nodes[1], "/v1/imports/finish", source)
+
+        def wait_users(wanted: list[str]) -> None:
+            until_blocking(lambda: page.shown("#user-rows .name") == wanted, f"the users from {wanted[0]} on")
+
+        page.look(1366, 768)
+        page.open(f"{url_of(rig.nodes[0])}#token={OPERATOR_TOKEN}")
+        page.wait_text("#events", "Import of users from ldap")
+        assert page.shown("#events [data-kind=change] > span") == ["Import of users from ldap"]
+
+        page.follow("People")
+        wait_users(names[:25])
+        assert page.text("#user-count") == "5\u202f000 users"
+        assert page.on_screen("#user-pager button") == ["First", "Previous", "Next", "Last"]
+        page.click("#user-pager button", "Next")
+        wait_users(names[25:50])
+        page.photograph(screenshots(tmp_path) / "people-5000.png", whole=False)
+        page.run("(one => (one.focus(), one.select()))(document.querySelector('#user-pager input'))")
+        page.call("Input.insertText", text="100")
+        page.press("Enter", code=13, text="\r")
+        wait_users(names[2475:2500])
+        page.click("#user-pager button", "Last")
+        wait_users(names[-25:])
+        assert page.text("#user-pager p") == "4\u202f976 to 5\u202f000 of 5\u202f000"
+        assert page.run("[location.hash, document.activeElement.textContent]") == ["#people?page=200", "Last"]
+
+        page.click(f"[aria-label='Disable: {names[-1]}']")
+        page.click("#change-do")
+        page.wait_text(f"#change [href='#mail?state=held&user={names[-1]}']", "Show its held mail")
+        _close(page)
+        page.click("#only-disabled")
+        wait_users(names[-1:])
+        assert (page.text("#user-count"), page.shown("#user-pager")) == ("1 user found", [])
+        page.click(f"[aria-label='Enable: {names[-1]}']")
+        _confirm(page)
+        page.wait_text("#user-rows", "No user is disabled")
+        page.wait("document.activeElement.matches('[data-panel=people] .card')")  # its button is gone
+
+        for query, wanted in (("q=R5000", names[-1:]), ("page=9999", names[-25:]), ("page=-1", names[:25])):
+            page.open(f"{url_of(rig.nodes[0])}#people?{query}")
+            wait_users(wanted)
+        assert [text for text in page.complaints if "status of 401" not in text] == []
 
 
 async def test_a_reader_sees_no_users_until_an_operator_logs_in(tmp_path: Path) -> None:
@@ -188,7 +248,7 @@ async def test_a_changed_alias_keeps_its_members_and_the_change_of_somebody_else
 
         def edit(address: str) -> None:
             with browser(tmp_path) as page:
-                page.open(f"{address}#people")
+                page.open(f"{address}#people/aliases")
                 _click(page, "Change: sales@example.org")
                 _fill(page, targets=f"ann@example.com\n{quoted}")
                 _confirm(page)

@@ -23,11 +23,14 @@ function drawDomains({ domains, has_more: hasMore, dns, checking }) {
   });
   redraw("domain-list", groups.length ? groups : [empty("There is no local domain", "The cluster only relays mail.")]);
   const notes = [...problems.map((text) => ["wrong", text]), ...hints.map((text) => ["soft", text]), ...(hasMore ? [["soft", "There are more domains: see `smtpraft dns`."]] : [])];
-  redraw("dns-notes", notes.map(([tone, text]) => el("li", { class: tone }, ...withCode(text))));
+  redraw("dns-notes", foldedUnlessOperator(notes.map(([tone, text]) => el("p", { class: tone }, ...withCode(text)))).map((note) => el("li", {}, note)));
 }
+// Only an operator can follow the advice about DNS. The other roles unfold it if they want to.
+const foldedUnlessOperator = (advice) => (may("operate") || !advice.length ? advice : [el("details", {}, el("summary", {}, "What an operator can do"), ...advice)]);
+
 function recordRow(record) {
   const more = [record.advice ? el("p", {}, el("bdi", { dir: "ltr" }, ...withCode(record.advice))) : null, ...(record.state === "right" ? [] : record.values).map((value) => el("code", {}, value))];
-  return el("li", {}, el("span", {}, pill(RECORD_TONES[record.state], record.state)), el("div", {}, el("p", {}, el("b", {}, record.type), ` ${record.name} `, el("span", { class: "soft" }, record.purpose)), ...more));
+  return el("li", {}, el("span", {}, pill(RECORD_TONES[record.state], record.state)), el("div", {}, el("p", {}, el("b", {}, record.type), ` ${record.name} `, el("span", { class: "soft" }, record.purpose)), ...foldedUnlessOperator(more.filter(Boolean))));
 }
 async function loadCertificates() {
   const answer = await talk("/v1/certificates");

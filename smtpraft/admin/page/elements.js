@@ -67,6 +67,24 @@ function update(parent, nodes) {
   while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
 }
 
+// If the focused control goes away, the keyboard would start again at the top of the page. The focus then moves to the
+// card that had the control.
+let focusTrail = [];  // the control outside any dialog that had the focus last, and the parts of the page around it
+const canTakeFocus = (node) => node.isConnected && !node.disabled && node.getClientRects().length > 0;
+
+function rescueFocus() {
+  const [control, ...around] = focusTrail, focused = document.activeElement;
+  if (!control || canTakeFocus(control) || document.querySelector("dialog[open]")) return;
+  const part = around.find(canTakeFocus);
+  if (!part || (focused !== document.body && canTakeFocus(focused))) return;
+  part.tabIndex = -1;
+  part.focus({ preventScroll: true });
+}
+document.querySelector("main").addEventListener("focusin", (event) => {
+  focusTrail = event.composedPath().filter((node) => node === event.target || node.matches?.("section.card, [data-panel], main"));
+});
+new MutationObserver(rescueFocus).observe(document.body, { subtree: true, childList: true, attributeFilter: ["hidden", "disabled", "open"] });
+
 // Calls `load` when the typing in a field pauses.
 function whenTyped(id, load) {
   let timer = 0;

@@ -1,7 +1,8 @@
-// The events of mail and of changes, from all nodes; and this node's events of Raft, from its stream.
+// The events of mail and of changes, from all nodes; and this node's events of Raft, which come with the overview.
 
 const EVENTS_SHOWN = 60;
 const CHANGES_AMONG_EVENTS = 20;
+const LIST_IN_EVENT_CHARS_MAX = 60;
 const EVENTS_EVERY_MS = 5000;
 const EVENT_TONES = {
   "outage": "bad", "outage-over": "good", "deferred": "warn", "returned": "bad",
@@ -11,17 +12,27 @@ const AFFECT_MAIL = ["taken-over", "members", "disk", "config"];  // events of R
 let fetchedEvents = [];
 let streamedEvents = [];
 let eventsTurn = 0;
+const raftEventIds = new Set();  // behind a proxy, nodes may take turns, and each then sends its events again
 
 function eventRow({ kind, time, text, quorum }, note) {
   const tone = kind === "quorum" ? (quorum ? "good" : "bad") : EVENT_TONES[kind];
   return el("li", { "data-kind": kind }, el("time", { datetime: new Date(time * 1000).toISOString() }, moment(time)),
-    el("div", {}, el("span", { class: tone }, isolated(text)), note ? el("p", { class: "soft" }, isolated(note)) : null));
+    el("span", { class: tone, title: text }, isolated(text)), note ? el("small", { title: note }, isolated(note)) : null);
+}
+// Leaves out the long list of addresses or ids that ends the text of a change. The record of changes has it.
+function withoutList(event) {
+  const colon = event.text.indexOf(": "), rest = event.text.slice(colon + 2);
+  const hasList = event.kind === "change" && colon > 0 && rest.includes(", ") && rest.length > LIST_IN_EVENT_CHARS_MAX;
+  return hasList ? { ...event, text: event.text.slice(0, colon), count: 1 } : event;
 }
 function drawEvents() {
   const streamed = streamedEvents.filter((event) => event.kind !== "config" || !may("operate"));  // an operator has the record
-  const rows = [...fetchedEvents, ...streamed].sort((one, other) => other.time - one.time).slice(0, EVENTS_SHOWN).map((event) => {
+  const events = [...fetchedEvents, ...streamed].sort((one, other) => other.time - one.time).map(withoutList);
+  // An import has a record for each of its batches.
+  const isRepeat = (event, newer) => event.kind === "change" && ["text", "author", "sudo_user", "result"].every((field) => event[field] === newer?.[field]);
+  const rows = events.filter((event, place) => !isRepeat(event, events[place - 1])).slice(0, EVENTS_SHOWN).map((event) => {
     const more = event.kind === "change" && event.count > 1 && `and ${whole(event.count - 1)} more like it`;
-    return eventRow(event, [more, event.result === "unknown" && "result unknown", event.author && `by ${event.author}`, event.node && `on ${event.node}`].filter(Boolean).join(", "));
+    return eventRow(event, [more, event.result === "unknown" && "result unknown", event.author && `by ${event.author}`, event.sudo_user && `sudo by ${event.sudo_user}`, event.node && `on ${event.node}`].filter(Boolean).join(", "));
   });
   redraw("events", rows);
   $("no-events").hidden = rows.length > 0;
@@ -33,6 +44,8 @@ async function loadEvents() {
   drawEvents();
 }
 function takeRaftEvent(event) {
+  if (raftEventIds.has(event.id)) return;
+  raftEventIds.add(event.id);
   $("raft-events").prepend(eventRow(event));
   while ($("raft-events").children.length > EVENTS_SHOWN) $("raft-events").lastChild.remove();
   const isBack = event.kind === "delivers" && streamedEvents.some((earlier) => earlier.peer === event.peer);

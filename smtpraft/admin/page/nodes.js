@@ -1,4 +1,4 @@
-// The nodes, their Raft numbers, and the queue by destination.
+// The nodes, their Raft numbers, and the waiting and returned mail by destination.
 
 const nodeLink = (node) => (/^https?:\/\//.test(node.page || "") ? el("a", { href: node.page }, node.id) : null);
 
@@ -12,8 +12,14 @@ function revisionOf(node, view) {
   if (node.state !== "up") return "–";
   return node.revision >= view.revision ? node.revision : pill("warn", `${node.revision || "none"}, not ${view.revision}`);
 }
+function reachOf(copies) {
+  if (!copies) return "–";
+  return copies.reach_s === null ? "none yet" : el("span", {}, `${span(copies.reach_s)} `, el("small", {}, bytes(copies.size_bytes)));
+}
 function drawNodes(view) {
+  const copies = new Map((view.health.mailbox_copies ?? []).map((one) => [one.node_id, one]));  // release 0.6.0 sends none
   $("revision-column").hidden = !view.revision;
+  $("copies-column").hidden = !copies.size;
   redraw("node-rows", view.nodes.map((node) => {
     const up = node.state === "up", number = (value) => (up ? whole(value) : "–");
     const name = el("span", {}, el("b", {}, nodeLink(node) || node.id), el("small", {}, node.id === view.node_id ? " this node" : ` ${node.address || ""}`));
@@ -22,8 +28,8 @@ function drawNodes(view) {
     const time = !up ? (node.since ? `lost ${span(view.time - node.since)} ago` : "–") : node.abstains ? pill("warn", "healing") : !node.lease ? pill("warn", "no lease") : span(node.uptime_s);
     return el("tr", { class: up ? null : "down", "data-node": node.id, "data-state": node.state },
       cell("", {}, name), cell("Role", {}, role(node)), cell("Version", {}, node.version || "–"), view.revision ? cell("Revision", {}, revisionOf(node, view)) : null,
-      cell("Disk", {}, disk), cell("Clients", { class: "num" }, number(node.connections)),
-      cell("Its messages", { class: "num" }, number(node.owned)), cell("Up for", { class: "num" }, time));
+      cell("Disk", {}, disk), copies.size ? cell("Mailbox copies reach back", { class: "long" }, reachOf(copies.get(node.id))) : null,
+      cell("Clients", { class: "num" }, number(node.connections)), cell("Queued mail", { class: "num" }, number(node.owned)), cell("Uptime", { class: "num" }, time));
   }));
 }
 function drawRaft({ cluster, nodes, totals }) {
@@ -38,30 +44,29 @@ function drawRaft({ cluster, nodes, totals }) {
     return el("tr", {}, cell("", {}, el("b", {}, node.id)), ...numbers.map(([label, value]) => cell(label, { class: "num" }, value)));
   }));
 }
-function drawQueue(view) {
-  const { queue } = view;
-  const parts = [["queued", 1], ["deferred", 4], ["held", 5]].map(([state, colour]) => [state, colour, queue[state]]);
-  const all = parts.reduce((sum, part) => sum + part[2], 0);
-  fill("queue-bar", parts.filter((part) => part[2]).map(([, colour, count]) => {
-    const piece = el("i", { class: `k${colour}` });
-    piece.style.flex = `${count} 0 0`;
-    return piece;
-  }));
-  $("queue-bar").setAttribute("aria-label", all ? parts.map(([state, , count]) => `${count} ${state}`).join(", ") : "the queue is empty");
-  fill("queue-legend", [
-    ...parts.map(([state, colour, count]) => el("li", {}, el("i", { class: `k${colour}` }), state, " ", el("b", {}, whole(count)))),
-    ...(queue.poison ? [el("li", { title: "Processing these messages fails. smtpraft queue list shows why; smtpraft queue release ID tries again." }, el("span", { class: "pill bad" }, `${whole(queue.poison)} held as poison`))] : []),
-  ]);
-  redraw("destination-rows", view.destinations.length ? view.destinations.map(destinationRow) : [emptyRow(3, "Nothing waits", "Mail that cannot be delivered at once is counted here, by destination.")]);
+
+// ---- destinations ----
+// The judge's table has the ages, the returned mail and the replies of five destinations. The overview's has the state of more.
+function drawDestinations({ destinations, health, queue }) {
+  const byName = new Map((health.destinations ?? []).map((one) => [one.name, one]));  // release 0.6.0 sends none
+  for (const one of destinations) if (one.waiting || one.down || one.suspended || byName.has(one.name)) byName.set(one.name, { ...byName.get(one.name), ...one });
+  const isStopped = (one) => Boolean(one.down || one.suspended), shown = [...byName.values()].sort((one, other) => isStopped(other) - isStopped(one));
+  const states = [queue.queued + queue.deferred > 0 && "waiting", shown.some((one) => one.returned) && "returned"].filter(Boolean);
+  const links = states.map((state) => el("a", { class: "more", href: linkToMail({ state }) }, `Show the ${state} mail`));
+  redraw("destination-links", links.length || shown.length ? links : [el("span", { class: "soft" }, "Nothing waits, and nothing was returned in the last 12 hours.")]);
+  redraw("destination-rows", shown.map(destinationRow));
 }
-function drawMostMail({ health: { destinations = [] } }) {  // a node that has gone back to 0.6.0 sends none
-  $("most-mail").hidden = !destinations.length;
-  redraw("most-mail-rows", destinations.map(({ name, waiting, oldest_age_s: age, returned, reply }) => el("tr", {},
-    cell("", { class: "long name" }, isolated(name)), cell("Waiting", { class: "num" }, whole(waiting)), cell("Oldest", { class: "num" }, span(age)),
-    cell("Returned in 12 h", { class: "num" }, whole(returned)), cell("Reply", { class: "long" }, reply ? isolated(reply) : "–"))));
-}
-function destinationRow({ name, down, suspended, next_try: nextTry, waiting, connections }) {
-  const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null;
-  const reason = state && el("div", { class: "soft" }, isolated(suspended || down), !suspended && nextTry ? `; next try ${clock(nextTry)}` : "");
-  return el("tr", {}, cell("", { class: "long" }, el("div", {}, isolated(name), " ", state), reason), cell("Waiting", { class: "num" }, whole(waiting)), cell("Connections", { class: "num" }, whole(connections)));
+// A route by MX records has one destination for each domain: `mx:DOMAIN`. Returns "" for any other destination.
+const domainOfDestination = (name) => (name.startsWith("mx:") ? name.slice("mx:".length) : "");
+
+function destinationRow({ name, down, suspended, next_try: nextTry, waiting, connections = 0, oldest_age_s: age, returned, reply }) {
+  const domain = domainOfDestination(name);
+  const count = (number, state) => (number && domain ? el("a", { href: linkToMail({ state, domain }), "aria-label": `${number} ${state}: ${domain}` }, whole(number)) : number === undefined ? "–" : whole(number));
+  const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null, reason = suspended || down || reply;
+  return el("tr", { "data-destination": name },
+    cell("", { class: "long name" }, el("span", {}, el("b", {}, domain ? el("a", { href: linkToMail({ domain }) }, isolated(domain)) : isolated(name)), " ", state)),
+    cell("Waiting", { class: "num" }, count(waiting, "waiting")), cell("Oldest", { class: "num" }, span(age)),
+    cell("Connections", { class: "num" }, whole(connections)), cell("Returned in 12 h", { class: "num" }, count(returned, "returned")),
+    cell("Reason", { class: "long" }, el("div", {}, el("p", { class: "reason", title: reason || null }, reason ? isolated(reason) : "–"),
+      down && !suspended && nextTry ? el("p", { class: "soft" }, `next try at ${clock(nextTry)}`) : null)));
 }

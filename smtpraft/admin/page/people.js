@@ -3,27 +3,86 @@
 
 const PEOPLE_EVERY_MS = 10000;
 const ALIASES_SEARCHED = 1000;
-let peopleTurn = 0;
+const PEOPLE_IN_PAGE = 25;
 
 // ---- the lists ----
-async function showPeople() {
-  const match = $("find").value.trim(), query = `?limit=${ROWS_SHOWN}&match=${encodeURIComponent(match)}`, turn = ++peopleTurn;
-  const [users, aliases] = await Promise.all([talk(`/v1/users${query}`), talk(`/v1/aliases${query}`)]);
-  if (turn !== peopleTurn) return;  // a newer request is in flight
-  $("add-user").hidden = Boolean(users.at_dovecot);
-  const noUsers = users.at_dovecot ? ["Dovecot has the accounts", "Its users are listed here only if they have a grant, or are disabled."] : ["Nobody can log in yet", "Add a user, who can then send mail from a mail program."];
-  redraw("user-rows", listedRows(users, (users.users || []).map(userRow), { columns: 5, match, none: noUsers }));
-  const noAliases = ["There is no alias", "An alias such as sales@example.org passes its mail on to one address, or to several."];
-  redraw("alias-rows", listedRows(aliases, (aliases.aliases || []).map(aliasRow), { columns: 3, match, none: noAliases }));
+// Runs a list that has numbered pages, and returns the function that loads it again. The URL has the search and the page.
+// `kind` begins the ids of its elements. `disabledBox` is the checkbox of the filter for disabled users, if it has one.
+function pagedList({ panel, path, kind, findId, disabledBox, nouns, rowsOf }) {
+  const pager = $(`${kind}-pager`), number = pager.querySelector("input");
+  let page = 1, pageCount = 1, turn = 0;
+
+  async function load() {
+    const match = $(findId).value.trim(), filter = disabledBox?.checked ? { disabled: 1 } : {}, mine = ++turn;
+    const answer = await talk(`${path}?${new URLSearchParams({ limit: PEOPLE_IN_PAGE, skip: (page - 1) * PEOPLE_IN_PAGE, total: 1, match, ...filter })}`);
+    if (mine !== turn) return;  // a newer request is in flight
+    const { total = 0 } = answer;
+    pageCount = Math.max(1, Math.ceil(total / PEOPLE_IN_PAGE));
+    if (answer.ok && page > pageCount) { await turnTo(pageCount); return; }
+    const inUrl = String(new URLSearchParams({ ...(match ? { q: match } : {}), ...filter, ...(page > 1 ? { page } : {}) })).replaceAll("%40", "@");
+    if (location.hash.split("?")[0] === `#${panel}`) history.replaceState(null, "", `#${panel}${inUrl && `?${inUrl}`}`);
+    redraw(`${kind}-rows`, rowsOf({ ...answer, next: total ? null : answer.next }, match));  // release 0.6.0 has no numbered pages
+    setText($(`${kind}-count`), total ? `${counted(total, ...nouns)}${match || filter.disabled ? " found" : ""}` : "");
+    drawPager(total);
+  }
+  function drawPager(total) {
+    pager.hidden = pageCount === 1;
+    setText(pager.querySelector("[data-range]"), `${whole((page - 1) * PEOPLE_IN_PAGE + 1)} to ${whole(Math.min(total, page * PEOPLE_IN_PAGE))} of ${whole(total)}`);
+    setText(pager.querySelector("[data-pages]"), `of ${whole(pageCount)}`);
+    number.max = pageCount;
+    if (document.activeElement !== number) number.value = page;
+    // A button that is really disabled would lose the keyboard's focus.
+    for (const one of pager.querySelectorAll("button")) one.ariaDisabled = String(pageAfter(one) === page);
+  }
+  const withinPages = (wanted) => Math.min(pageCount, Math.max(1, Math.floor(wanted) || 1));
+  const pageAfter = (one) => withinPages({ first: 1, previous: page - 1, next: page + 1, last: pageCount }[one.dataset.turn]);
+  function turnTo(wanted) {
+    number.value = page = wanted;
+    return load();
+  }
+
+  for (const one of pager.querySelectorAll("button")) one.addEventListener("click", () => turnTo(pageAfter(one)));
+  number.addEventListener("change", () => turnTo(withinPages(number.valueAsNumber)));
+  disabledBox?.addEventListener("change", () => turnTo(1));
+  whenTyped(findId, () => turnTo(1));
+  panels[panel] = {
+    show: (query) => {
+      $(findId).value = query?.get("q") ?? "";
+      if (disabledBox) disabledBox.checked = query?.get("disabled") === "1";
+      turnTo(Number(/^[1-9]\d{0,6}$/.exec(query?.get("page"))?.[0] ?? 1));
+    },
+  };
+  poll(panel, load, PEOPLE_EVERY_MS);
+  return load;
 }
+const loadUsers = pagedList({
+  panel: "people", path: "/v1/users", kind: "user", findId: "find", disabledBox: $("only-disabled"), nouns: ["user", "users"],
+  rowsOf: (answer, match) => {
+    $("add-user").hidden = Boolean(answer.at_dovecot);
+    const nobody = answer.at_dovecot ? ["Dovecot has the accounts", "Its users are listed here only if they have a grant, or are disabled."] : ["Nobody can log in yet", "Add a user, who can then send mail from a mail program."];
+    return listedRows(answer, (answer.users || []).map(userRow), { columns: 5, match, none: $("only-disabled").checked ? ["No user is disabled"] : nobody });
+  },
+});
+const loadAliases = pagedList({
+  panel: "people/aliases", path: "/v1/aliases", kind: "alias", findId: "alias-find", nouns: ["alias", "aliases"],
+  rowsOf: (answer, match) => {
+    const none = ["There is no alias", "An alias such as sales@example.org passes its mail on to one address, or to several."];
+    return listedRows(answer, (answer.aliases || []).map(aliasRow), { columns: 3, match, none });
+  },
+});
+const showPeople = () => (shownPanel === "people/aliases" ? loadAliases() : loadUsers());
+const heldMailLink = (name, text) => el("a", { class: "more", href: linkToMail({ state: "held", user: name }) }, text);
+
 function userRow(user) {
   const chip = (text, verb, run) => el("li", {}, isolated(text), button({ class: "quiet", title: verb, "aria-label": `${verb}: ${text} of ${user.name}` }, "✕", run));
   const chips = (items, verb, run) => el("ul", { class: "chips" }, ...items, el("li", { class: "add" }, button({ class: "quiet", "aria-label": `${verb}: ${user.name}` }, "+ Add", run)));
   const apps = user.app_passwords.map((app) => chip(app.label, "Delete", () => deleteApp(user, app)));
   const grants = user.grants.map((address) => chip(address, "Revoke", () => revoke(user, address)));
-  return el("tr", {},
-    cell("", { class: "long name" }, el("div", {}, el("b", {}, user.name), user.has_account ? el("p", { class: "soft" }, `since ${day(user.created)}`) : null)),
-    cell("Password", {}, user.is_disabled ? pill("bad", "disabled") : user.has_password ? "yes" : el("span", { class: "soft" }, user.has_account ? "none" : "no account here")),
+  const login = user.has_password ? "a password" : el("span", { class: "soft" }, user.has_account ? "app passwords only" : "no account here");
+  // With the name in an attribute, a row is never reused for another user.
+  return el("tr", { "data-name": user.name },
+    cell("", { class: "long name" }, el("b", { title: user.has_account ? `Added on ${day(user.created)}` : null }, user.name)),
+    cell("Logs in with", {}, user.is_disabled ? el("span", {}, pill("bad", "disabled"), " ", heldMailLink(user.name, "Held mail")) : login),
     cell("App passwords", { class: "long" }, user.has_account ? chips(apps, "New app password", () => addApp(user)) : "–"),
     cell("Also sends as", { class: "long" }, chips(grants, "Grant", () => grant(user.name))),
     el("td", { class: "acts" }, user.has_account ? rowButton("Change password", user.name, () => changePassword(user)) : null,
@@ -81,7 +140,7 @@ function disableUser(name) {
     note: "Its password and app passwords stop working, its sessions end, and the mail that it has sent and that still waits is held.",
     fields: name ? [] : [{ name: "name", label: "Login", required: "", autocomplete: "off" }],
     run: (values) => talk("/v1/users/disable", { name, ...values }),
-    done: (answer) => [el("p", {}, `${answer.name} is disabled, on all nodes. ${counted(answer.held, "waiting message was", "waiting messages were")} held.`)],
+    done: (answer) => [el("p", {}, `${answer.name} is disabled, on all nodes. ${counted(answer.held, "waiting message was", "waiting messages were")} held.`), el("p", {}, heldMailLink(answer.name, "Show its held mail"))],
   });
 }
 function enableUser(user) {
@@ -145,6 +204,3 @@ $("add-user").addEventListener("click", addUser);
 $("add-grant").addEventListener("click", () => grant());
 $("disable-user").addEventListener("click", () => disableUser());
 $("add-alias").addEventListener("click", addAlias);
-whenTyped("find", showPeople);
-panels.people = { show: showPeople };
-poll("people", showPeople, PEOPLE_EVERY_MS);

@@ -67,6 +67,12 @@ function askToChange({ title, note, shown = [], fields = [], button, run, done =
   if (!$("change").open) $("change").showModal();
   (inputs[0]?.control ?? $("change-cancel")).focus({ preventScroll: true });
 }
+// Opens the dialog with nothing to confirm.
+function showInDialog(options) {
+  askToChange({ ...options, button: "", run: () => ({ ok: true }) });
+  $("change-do").hidden = true;
+  setText($("change-cancel"), "Close");
+}
 const warningsOf = (answer) => (answer.warnings || []).map((text) => el("p", {}, "Done, but ", ...withCode(text), "."));
 
 function closeChange() {

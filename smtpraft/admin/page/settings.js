@@ -8,6 +8,7 @@ let newest = null;  // the active revision, with its text
 let revisions = [];  // newest first
 let fetchedRevision = -1;  // the active revision when it was last fetched; null without a document
 let isChecking = false;
+let wrongLines = new Set();  // the numbers of the lines that the last check has refused
 
 // A text box turns each line end into a line feed.
 const isEdited = () => Boolean(base) && $("document-text").value !== base.text.replace(/\r\n?/g, "\n");
@@ -33,14 +34,15 @@ async function followRevision({ revision }) {
 function startFrom(revision) {
   base = revision;
   if ($("document-text").value !== revision.text) $("document-text").value = revision.text;
-  setText($("document-error"), "");
+  drawProblems("");
   drawEditor();
 }
 function drawEditor() {
+  drawLineNumbers();
   const isBehind = newest.revision > base.revision;
   setText($("document-note"), isChecking ? "All nodes check the text…" : isEdited() ? `Revision ${base.revision}, with changes that are not saved.` : `Revision ${base.revision}. These settings apply to all nodes.`);
   $("document-discard").disabled = !isEdited() && !isBehind;
-  $("document-review").disabled = !isEdited();
+  $("document-review").disabled = !isEdited() || isBehind;  // the notice of the conflict has the button then
   $("document-conflict").hidden = !isBehind;
   redraw("document-conflict", isBehind ? conflictNotice() : []);
 }
@@ -49,10 +51,40 @@ function conflictNotice() {
   return [
     el("p", {}, el("b", {}, isolated(author || "Somebody else"), ` has saved revision ${revision} while you were editing.`), " Your text is kept below, and is not saved."),
     isNext && diff ? diffOf(diff) : el("p", {}, `The history shows what has changed since revision ${base.revision}.`),
-    el("p", {}, "Take those changes over into your text, or saving it will undo them."),
-    button({ "data-revision": revision }, `Go on from revision ${revision}`, () => { base = newest; setText($("document-error"), ""); drawEditor(); $("document-text").focus(); }),
+    el("p", {}, "Your text lacks those changes. To keep them, copy them into your text first."),
+    button({ "data-revision": revision }, `Replace revision ${revision} with my text…`, () => review(newest)),
   ];
 }
+
+// ---- line numbers ----
+function drawLineNumbers() {
+  const count = $("document-text").value.split("\n").length, parts = [""];
+  for (let line = 1; line <= count; line++) {
+    if (wrongLines.has(line)) parts.push(el("mark", {}, line), "\n");
+    else parts[parts.length - 1] += `${line}\n`;
+  }
+  redraw("line-numbers", parts.map((part) => (part instanceof Node ? part : new Text(part))));
+  scrollLineNumbers();
+}
+function scrollLineNumbers() {
+  $("line-numbers").scrollTop = $("document-text").scrollTop;
+}
+// Shows why the text was refused. Each `document:LINE` in the reason becomes a button that selects the line.
+function drawProblems(reason) {
+  const parts = reason.split(/\bdocument:(\d{1,7})(?=:)/);  // every second part is a number
+  wrongLines = new Set(parts.filter((_, at) => at % 2).map(Number));
+  fill("document-error", reason ? parts.map((part, at) => (at % 2 ? button({ class: "link" }, `Line ${part}`, () => selectLine(Number(part))) : visible(part))) : []);
+  drawLineNumbers();
+}
+function selectLine(line) {
+  const box = $("document-text"), lines = box.value.split("\n");
+  const start = lines.slice(0, line - 1).reduce((offset, text) => offset + text.length + 1, 0);
+  box.focus();
+  box.setSelectionRange(start, start + (lines[line - 1]?.length ?? 0));
+  box.scrollTo(0, (line - 0.5) * parseFloat(getComputedStyle(box).lineHeight) - box.clientHeight / 2);
+}
+
+// ---- saving ----
 // Draws the hunks of a unified diff.
 function diffOf(diff) {
   const lines = diff.split("\n").slice(0, -1), more = lines.length - DIFF_LINES_MAX;
@@ -64,24 +96,27 @@ function diffOf(diff) {
 const remarksOf = ({ warnings = [], behind = [] }) => [...warnings, ...(behind.length ? [`Not in use yet on ${behind.join(", ")}.`] : [])].map((text) => el("p", { class: "callout" }, ...withCode(text)));
 const keepingText = (answer) => (answer.code === "conflict" ? { ...answer, error: "Somebody else has saved the document first, so nothing was saved. Your text is kept." } : answer);
 
-async function review() {
+// Has the nodes check the text as the successor of the revision `replaced`, and asks to save it.
+async function review(replaced) {
   if (isChecking) return;
-  const request = { text: $("document-text").value, expected: base.revision, author: AUTHOR };
+  const request = { text: $("document-text").value, expected: replaced.revision, author: AUTHOR };
   isChecking = true;
   drawEditor();
   const tried = keepingText(await talk("/v1/config", { ...request, dry_run: true }));
   isChecking = false;
   drawEditor();
-  setText($("document-error"), tried.ok ? "" : errorOf(tried));
+  drawProblems(tried.ok ? "" : errorOf(tried));
   if (tried.ok && caller) askToSave(request, tried);
 }
 // Saves exactly the text that was compared, and only on top of the revision that it was compared with.
 function askToSave(request, tried) {
   let saved = null;
+  const isOverwrite = request.expected !== base.revision;
+  const warning = el("p", { class: "callout" }, `Your text began as revision ${base.revision}. Saving it undoes each later change that it lacks.`);
   askToChange({
-    title: "Save these changes?", button: "Save",
+    title: isOverwrite ? `Replace revision ${request.expected} with your text?` : "Save these changes?", button: isOverwrite ? "Replace" : "Save",
     note: tried.changed.length ? `They change ${tried.changed.join(", ")}, on all nodes.` : "No setting gets another value.",
-    shown: [diffOf(tried.diff ?? ""), ...remarksOf(tried)], fields: [{ name: "summary", label: "Why, for the history", placeholder: "optional", maxlength: 200, autocomplete: "off" }],
+    shown: [...(isOverwrite ? [warning] : []), diffOf(tried.diff ?? ""), ...remarksOf(tried)], fields: [{ name: "summary", label: "Why, for the history", placeholder: "optional", maxlength: 200, autocomplete: "off" }],
     run: async ({ summary }) => (saved = keepingText(await talk("/v1/config", { ...request, summary }))),
     done: (answer) => remarksOf({ behind: answer.behind }),
     after: () => { base = { revision: saved.revision, text: request.text }; drawEditor(); },
@@ -122,8 +157,9 @@ function askToGoBack(request, tried) {
   });
 }
 
-$("document-text").addEventListener("input", drawEditor);
-$("document-review").addEventListener("click", review);
+$("document-text").addEventListener("input", () => { wrongLines.clear(); drawEditor(); });  // the lines may have moved
+$("document-text").addEventListener("scroll", scrollLineNumbers);
+$("document-review").addEventListener("click", () => review(base));
 $("document-discard").addEventListener("click", askToDiscard);
 addEventListener("beforeunload", (event) => { if (isEdited()) event.preventDefault(); });
 panels.settings = { follow: followRevision };

@@ -36,6 +36,9 @@ function go(hash) {
   if (hash !== location.hash) history.pushState(null, "", hash);
   showPanel();
 }
+// The URL of the mail that these filters of /v1/queue list.
+const linkToMail = (filters) => `#mail?${String(new URLSearchParams(filters)).replaceAll("%40", "@")}`;
+
 // Repeats `load` while the page is live, and the panel in sight. The pause begins when the previous request has ended.
 function poll(panel, load, pauseMs) {
   setTimeout(async () => {
