@@ -84,7 +84,7 @@ class Page:
         """Yield an empty tab in a new window. It shares no `sessionStorage` with this one."""
         target = self.call("Target.createTarget", url="about:blank", newWindow=True)["targetId"]
         try:
-            with connect(f"ws://127.0.0.1:{self._port}/devtools/page/{target}", max_size=None) as connection:
+            with _connect(f"ws://127.0.0.1:{self._port}/devtools/page/{target}") as connection:
                 yield Page(connection, self._port)
         finally:
             self.call("Target.closeTarget", targetId=target)
@@ -190,6 +190,11 @@ class Page:
         path.write_bytes(base64.b64decode(shot["data"]))
 
 
+def _connect(url: str) -> ClientConnection:
+    # No pings: nobody reads a tab's events between two commands, so the answer to a ping would wait behind them.
+    return connect(url, max_size=None, ping_interval=None)
+
+
 def _all(selector: str) -> str:
     return f"[...document.querySelectorAll({json.dumps(selector)})]"
 
@@ -229,7 +234,7 @@ def browser(directory: Path) -> Iterator[Page]:
         with urlopen(f"http://127.0.0.1:{port}/json/list", timeout=10) as answer:
             tabs = json.load(answer)
         (tab,) = [tab for tab in tabs if tab["type"] == "page"]
-        with connect(tab["webSocketDebuggerUrl"], max_size=None) as connection:
+        with _connect(tab["webSocketDebuggerUrl"]) as connection:
             yield Page(connection, port)
     finally:
         process.kill()
