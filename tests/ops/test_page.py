@@ -1008,7 +1008,7 @@ def test_four_troubles_and_the_figures_fit_a_laptop_and_their_advice_unfolds(
     wait_step(rig, rig.send(node, "bert@example.org"), "delivered")  # the node now knows that this mailbox exists
     rig.relay.rule = replying(dot="554 5.2.252 SendAsDenied")
     rig.send(node, "dora@example.net")
-    page.wait_text("#troubles [data-kind=kept]", "kept for a week")
+    page.wait_text("#troubles [data-kind=kept]", "SendAsDenied")
     rig.relay.rule = replying()
     rig.send(node, "dora@example.net", rest=POISON)
     page.wait_text("#troubles [data-kind=poison]", "held as poison")
