@@ -19,7 +19,8 @@ smtpraft-sendmail, for a machine whose own programs send through it, instead of 
     /usr/sbin/sendmail, mailq, newaliases      links to the program
     /var/spool/smtpraft                        keeps what no node takes now; smtpraft-kept.path sends it later
 
-An upgrade leaves the nodes running on what they have loaded: the operator restarts them, one machine after the other.
+An upgrade leaves the nodes running on what they have loaded. The package prints the commands with which the operator
+holds the cluster's level, and then restarts them, one machine after the other.
 Reproducible as the wheels are: the only date in them is `source_epoch()`.
 """
 
@@ -127,17 +128,63 @@ exit 0
 """
 # Before the files are unpacked: if the upgrade is interrupted, the new unit must not be there without its user.
 PREINST: Final = (ROOT / "deploy/systemd/create-user").read_text("utf-8")
-POSTINST: Final = """\
+VERSION: Final = re.findall(r'"(.*)"', (ROOT / "smtpraft/_version.py").read_text("utf-8"))[-1]
+_RELEASES: Final = re.findall(r"^## (\d\S*)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
+PREVIOUS: Final = next(release for release in _RELEASES if release != VERSION)
+"""The only release to which an upgrade can go back."""
+POSTINST: Final = f"""\
 #!/bin/sh
 set -e
+earlier=${{2%%+*}}
+restart="smtpraft config check && systemctl restart 'smtpraft@*.service' && smtpraft check quorum --wait 120"
+
+is_running() {{
+    systemctl --quiet is-active 'smtpraft@*.service'
+}}
+
+# True for an upgrade from the previous release, or from an installation without the package.
+may_go_back() {{
+    dpkg --compare-versions "$earlier" lt {VERSION} && dpkg --compare-versions "$earlier" ge-nl {PREVIOUS}
+}}
+
+# The level 1 holds whichever level the cluster has.
+hold_commands() {{
+    for file in /etc/smtpraft/*.toml; do
+        data=/var/lib/smtpraft/$(basename "$file" .toml)
+        if [ -d "$data" ]; then
+            echo "    echo 1 | install -m 644 /dev/stdin $data/hold-level"
+        fi
+    done
+}}
+
+advise() {{
+    hold=$(hold_commands)
+    if may_go_back && {{ [ -n "$hold" ] || is_running; }}; then
+        echo "smtpraft: take these steps now, as root, and only then upgrade the next machine."
+        echo "1. Hold the cluster's level. Without a hold, the way back to {PREVIOUS} closes with the last upgrade."
+        echo "${{hold:-    echo 1 | install -m 644 /dev/stdin DATA_DIR/hold-level}}"
+        if is_running; then
+            echo "2. Restart the node, which still runs the earlier build. Wait for QUORUM OK."
+            echo "    $restart"
+        else
+            echo "2. Start the node."
+        fi
+        echo "3. See which nodes are left. After the last one, this says how to finish the upgrade."
+        echo "    smtpraft status"
+        echo "To go back before you finish, remove new settings, and install the packages of {PREVIOUS} again:"
+        echo "    apt-get install --allow-downgrades FILES"
+        echo "More: smtpraft help manual operations"
+    elif is_running; then
+        echo "smtpraft: the node still runs the earlier build. Restart it now, on one machine at a time:"
+        echo "    $restart"
+    fi
+}}
+
 if [ "$1" = configure ]; then
     py3compile -p smtpraft /usr/lib/smtpraft || true
     if [ -d /run/systemd/system ]; then
         systemctl --system daemon-reload || true
-        if systemctl --quiet is-active 'smtpraft@*.service'; then
-            echo "smtpraft: the node still runs the earlier build. Restart it now, on one machine at a time:"
-            echo "  smtpraft config check && systemctl restart 'smtpraft@*.service' && smtpraft check quorum --wait 120"
-        fi
+        advise
     fi
 fi
 exit 0
