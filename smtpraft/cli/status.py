@@ -15,7 +15,7 @@ from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import page_beside
 from smtpraft.admin.client.output import print_json, print_rows, printable, short_span, table_lines
 from smtpraft.cli import older_nodes
-from smtpraft.types import node_order
+from smtpraft.cli.upgrade_advice import upgrade_lines
 
 _HEADERS: Final = (
     "ENDPOINT", "NODE", "VERSION", "ROLE", "LEADER", "TERM", "LAST", "COMMIT", "APPLIED", "LEASE", "QUEUE", "COMPILED",
@@ -44,8 +44,6 @@ def status(client: ApiClient, arguments: Namespace) -> int:
     elif found:
         judged = _overviews(client, found)
         print_rows(*_table(found, judged[0][1]), arguments.write_out)
-        for notice in _level_notices([facts for _, facts in found]):
-            print(f"smtpraft: {printable(notice)}", file=sys.stderr)
         for line in _trouble_lines(found, judged):
             print(printable(line), file=sys.stderr)
         if copies := judged[0][1].get("health", {}).get("mailbox_copies_summary"):
@@ -93,25 +91,6 @@ def _as_status(member: Mapping[str, Any] | None, overview: Mapping[str, Any]) ->
     return {**member, "lease": lease, "queue": queue, "voters": overview["cluster"]["voters"]}
 
 
-def _level_notices(found: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield what keeps the cluster from raising its level, and each hold that does not do what it says."""
-    level = max(facts.get("level", 1) for facts in found)
-    holders = {node for facts in found for node in facts.get("level_held_by", ())}
-    if awaited := {node for facts in found for node in facts.get("level_waits_for", ())} - holders:
-        yield f"level {level} until these nodes are upgraded and up: {', '.join(sorted(awaited, key=node_order))}"
-    if holders:
-        yield (
-            f"level {level} is held by {', '.join(sorted(holders, key=node_order))}; to finish the upgrade, delete the "
-            "file hold-level in each data directory, and restart node by node"
-        )
-    for facts in found:
-        node, hold = facts["node_id"], facts.get("level_hold")
-        if hold is not None and hold < level:
-            yield f"hold-level of {node} says {hold}, but the cluster has reached level {level}, which never falls"
-        elif hold is not None and node not in holders:
-            yield f"hold-level of {node} says {hold}: the level will not rise above that"
-
-
 def _overviews(client: ApiClient, found: list[tuple[str, Json]]) -> list[tuple[Json, dict[str, Any]]]:
     """Return the status and the overview of one node, with a majority if any has; then of each other without one."""
     first = next((pair for pair in found if pair[1].get("has_quorum")), found[0])
@@ -123,7 +102,8 @@ def _overviews(client: ApiClient, found: list[tuple[str, Json]]) -> list[tuple[J
 def _trouble_lines(found: list[tuple[str, Json]], judged: list[tuple[Json, dict[str, Any]]]) -> Iterator[str]:
     """Yield the troubles of the cluster as the first node judges them, and why any other node has no majority.
 
-    Scripts take the first line for the verdict, and each `smtpraft:` for a trouble. So the figures follow the troubles.
+    Scripts take the first line for the verdict, and each `smtpraft:` for a trouble. So the state of an upgrade
+    follows the troubles, and the figures come last.
     """
     summary = judged[0][1].get("health", {}).get("summary")  # releases up to 0.5.0 have none
     for place, (facts, overview) in enumerate(judged):
@@ -141,6 +121,7 @@ def _trouble_lines(found: list[tuple[str, Json]], judged: list[tuple[Json, dict[
             if kinds is None or trouble["kind"] in kinds:
                 yield f"smtpraft: {trouble['title']}"
                 yield from (f"  {line}" for line in (*trouble["details"], trouble["remedy"]))
+    yield from upgrade_lines([facts for _, facts in found], judged[0][1])
     if summary:
         yield f"Mail: {summary}"
 

@@ -1,16 +1,19 @@
 """Reads the file `hold-level` of a data directory, with which the operator keeps an upgrade undoable.
 
-The file has one number: the highest level that the node announces (`cluster/base/level.py`). It is not a setting,
-because the earlier release would refuse that. A raised level never falls, so any doubt about the file is an error.
+The file has one number: the highest level that the node announces (`cluster/base/level.py`). A level never falls, so
+`1` holds whichever level the cluster has. The hold is not a setting, because the earlier release would refuse that.
+A rise cannot be undone, so any doubt about the file is an error.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from typing import Final
 
 from smtpraft.cluster.base.level import FIRST, LEVEL
-from smtpraft.config import ConfigError
+from smtpraft.config import ConfigError, RouteSettings
+from smtpraft.control.program_routes import check_level
 from smtpraft.runtime.keyfiles.files import UnusableFile, as_utf8, read_file
 
 FILE_NAME: Final = "hold-level"
@@ -43,20 +46,32 @@ def read(data_dir: str) -> int | None:
     if text not in _LEVELS:
         found = f"has {text[:40]!a}, which is not a level from {FIRST.cluster} to {LEVEL}" if text else "is empty"
         raise ConfigError(
-            f"{path} {found}: write only the cluster's current level into it, which is {LEVEL - 1} if you come from "
-            "the previous release. Without the file, the level rises for good"
+            f"{path} {found}: write only the cluster's current level into it, or {FIRST.cluster}, which holds any "
+            "level. Without the file, the level rises for good"
         )
     return _LEVELS[text]
 
 
+def check_routes(routes: Iterable[RouteSettings], hold: int | None) -> None:
+    """Raise ConfigError if `hold` names a level that is too low for one of `routes`.
+
+    `1` names no level. It also holds a cluster that has such routes already, whose nodes must still start.
+    """
+    if hold is not None and hold != FIRST.cluster:
+        check_level(routes, hold)
+
+
 def warning(data_dir: str, hold: int, reached: int = 0) -> str:
-    """Return what a hold means for the operator. `reached` is the cluster's level, if that is known."""
+    """Return what a hold means for the operator. `reached` is the cluster's level, if that is known.
+
+    One node does not know if the others are upgraded, so the advice to finish is left to `smtpraft status`.
+    """
     path = path_in(data_dir)
+    advice = "`smtpraft status` says when and how to finish the upgrade"
+    if hold == FIRST.cluster and reached < LEVEL:
+        return f"{path} holds the cluster's current level; {advice}"
     if hold < reached:
         return f"{path} says {hold}, but the cluster has reached level {reached}, which never falls: it holds {reached}"
     if hold == LEVEL:
         return f"{path} says {hold}, the level of this release: it keeps no way back to an earlier release open"
-    return (
-        f"{path} holds the level at {hold}, unless the cluster has passed it already; to finish the upgrade, delete "
-        "the file and restart the node"
-    )
+    return f"{path} holds the level at {hold}, unless the cluster has passed it already; {advice}"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -140,36 +140,88 @@ def test_a_cluster_moves_to_this_release_and_debian_13_under_load(
         print(f"{len(mail.lines('acknowledged'))} messages were acknowledged")
 
 
-def replace_packages(made: Rack, mail: SteadyMail, package: Path, install: str) -> None:
-    """Install `package` and its `sendmail` on one machine after the other. `install` has FILES for their paths."""
-    _hold, check, restart, _finish = to_type(OPERATIONS, "Upgrade")
+def commands_in(printed: str) -> list[str]:
+    """Return the commands that a package or `status` has printed, each on an indented line of its own."""
+    ours = printed[printed.index("smtpraft: ") :]  # apt indents the names of the packages
+    return [line.strip() for line in ours.splitlines() if re.match(r" +(echo|smtpraft|rm|apt-get) ", line)]
+
+
+def advice_of(made: Rack, number: int) -> str:
+    """Return what `status` says below its table. The command is of the release that the machine has."""
+    return made.type(number, "smtpraft status 2>&1 > /dev/null")
+
+
+def install_and_follow(made: Rack, mail: SteadyMail, number: int, package: Path, install: str) -> list[str]:
+    """Install `package` and its `sendmail`, and paste the commands that it prints. Return those that need FILES.
+
+    `install` has FILES for the paths of the packages.
+    """
     (sendmail,) = package.parent.glob("smtpraft-sendmail_*.deb")
+    for each in (package, sendmail):
+        shutil.copy(each, made[number].share)
     files = f"/mnt/{package.name} /mnt/{sendmail.name}"
+    commands = commands_in(made.type(number, f"{install.replace('FILES', files)} --yes"))
+    for command in commands:
+        if "FILES" not in command:
+            made.type(number, command)
+    status = status_of(made, number)
+    assert status["version"] in package.name
+    assert status["level"] == RELEASES[LATEST]
+    made.type(number, "echo hello | /usr/sbin/sendmail ann@example.org")
+    mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
+    mail.wait_more("delivered", 10, f"10.0.0.{number}")
+    return [command for command in commands if "FILES" in command]
+
+
+def check_advice(made: Rack, upgraded: Collection[int]) -> None:
+    """Each upgraded machine names the nodes that are left. No machine advises finishing while one is left."""
+    left = ", ".join(f"node-{number}" for number in (1, 2, 3) if number not in upgraded)
     for number in (1, 2, 3):
-        for each in (package, sendmail):
-            shutil.copy(each, made[number].share)
-        made.type(number, f"{install.replace('FILES', files)} --yes\n{check}{restart}")
-        assert status_of(made, number)["version"] in package.name
-        made.type(number, "echo hello | /usr/sbin/sendmail ann@example.org")
-        mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
-        mail.wait_more("delivered", 10, f"10.0.0.{number}")
+        advice = advice_of(made, number)
+        assert ("to finish the upgrade" in advice) == (not left), advice
+        if number in upgraded:
+            assert "level" not in advice.splitlines()[0], advice
+            assert re.findall("upgraded and up: (.*)", advice) == ([left] if left else []), advice
 
 
-def test_the_packages_go_back_while_the_level_is_held(
+def test_the_package_and_status_guide_an_upgrade_the_way_back_and_the_finish(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, package: Path
 ) -> None:
+    """The operator reads no manual, and pastes each command that is printed."""
     source = unpack(LATEST, tmp_path_factory.mktemp("latest"))
     latest = plain_package("SMTPRAFT_DEB_LATEST", source, source / "dist")
-    hold, _check, _restart, finish = to_type(OPERATIONS, "Upgrade")
-    (go_back,) = re.findall(r"`(apt-get install --allow-downgrades .*?)`", prose(OPERATIONS))
     with installed(tmp_path / "old", upgradable_root(), latest) as old, rack(tmp_path, old) as made:
         mail = SteadyMail(tmp_path, made.stack, pause_s=0.5)
         made.init_and_join(f"{DOMAIN} {set_options({})}")
-        made.type_block(hold)
-        upgrade = (package, "apt-get install FILES")
-        for step in (upgrade, (latest, go_back), upgrade):
-            replace_packages(made, mail, *step)
-            assert status_of(made, 1)["level"] == RELEASES[LATEST]
-        made.type_block(finish)
-        until_blocking(lambda: status_of(made, 1)["level"] == LEVEL, "the level rises")
+        made.type(1, "smtpraft alias add team@example.org ann@example.org")
+        made.type(1, "echo waits | smtpraft sendmail --servers 127.0.0.1:25 far@example.net")
+
+        def upgrade() -> str:
+            """Return the printed command for the way back."""
+            for number in (1, 2, 3):
+                (go_back,) = install_and_follow(made, mail, number, package, "apt-get install FILES")
+                check_advice(made, upgraded=range(1, number + 1))
+            return go_back
+
+        go_back = upgrade()
+        assert f"`{go_back}`" in prose(OPERATIONS)
+        findings = json.loads(made.type(1, "smtpraft check setup -w json || true"))["findings"]  # no DNS answers
+        assert [each["status"] for each in findings if "hold-level" in each["text"]] == ["OK"]
+        for number in (1, 2, 3):
+            install_and_follow(made, mail, number, latest, go_back)
+            check_advice(made, upgraded=range(number + 1, 4))
+        upgrade()
+        for number in (1, 2, 3):
+            assert status_of(made, number)["level"] == RELEASES[LATEST]
+            (finish,) = commands_in(advice_of(made, number))
+            made.type(number, finish)
+            mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
+        for number in (1, 2, 3):
+            until_blocking(lambda number=number: status_of(made, number)["level"] == LEVEL, "the level rises")
+            assert "level" not in advice_of(made, number)
+            assert "team@example.org" in made.type(number, "smtpraft alias list")
+            assert "far@example.net" in made.type(number, "smtpraft queue list")
         mail.finish()
+        delivered = [message for _, message in mail.lines("delivered")]
+        repeats = len(delivered) - len(set(delivered))
+        print(f"{len(mail.lines('acknowledged'))} messages were acknowledged, none was lost, {repeats} arrived twice")

@@ -13,7 +13,6 @@ from smtpraft.admin.token import read_token
 from smtpraft.cli.settings.effective import InEffect, in_effect
 from smtpraft.cluster.network.secret import read_secret
 from smtpraft.config import Config, ConfigError
-from smtpraft.control.program_routes import check_level
 from smtpraft.node import hold_level
 from smtpraft.node.preflight import source_problems
 from smtpraft.node.settings.loading import Loaded, examine
@@ -33,6 +32,8 @@ class ConfigReview:
     problems: list[str] = field(default_factory=list)
     """Errors in the files and addresses that the settings name."""
     warnings: list[str] = field(default_factory=list)
+    choices: list[str] = field(default_factory=list)
+    """States that the operator has chosen, and should not forget. They are no fault."""
     certificate_doubts: list[str] = field(default_factory=list)
     """Warnings about the dates, chains and names of the certificates in `[tls]`."""
     unit_doubts: list[str] = field(default_factory=list)
@@ -63,7 +64,7 @@ def review(path: str | None, connect: Callable[[], ApiClient] | None = None) -> 
         lambda: found.warnings.extend(read_keys(config.dkim.keys)[1]),
         lambda: found.certificate_doubts.extend(_certificate_doubts(config)),
         lambda: found.problems.extend(_acme_file_problems(config)),
-        lambda: found.warnings.extend(_hold_warnings(settings)),
+        lambda: found.choices.extend(_level_hold(settings)),
     )
     for step in steps:
         try:
@@ -79,7 +80,7 @@ def review(path: str | None, connect: Callable[[], ApiClient] | None = None) -> 
     return found
 
 
-def _hold_warnings(settings: InEffect) -> list[str]:
+def _level_hold(settings: InEffect) -> list[str]:
     """Name the hold on the level, if there is one. Raises ConfigError if it would stop the node's start."""
     config = settings.loaded.config
     data_dir = config.node.data_dir
@@ -88,7 +89,7 @@ def _hold_warnings(settings: InEffect) -> list[str]:
     if not owner_may_read(data_dir, path := hold_level.path_in(data_dir)):
         raise ConfigError(f"{path} cannot be read by the node's user; run `chmod 644 {path}`")
     if not settings.is_adopted:
-        check_level(config.delivery.routes, hold)
+        hold_level.check_routes(config.delivery.routes, hold)
     return [hold_level.warning(data_dir, hold)]
 
 

@@ -177,7 +177,7 @@ class _Checkup:
         if not findings:
             others = f" (for {', '.join(self._other_files)}, use -c)" if self._other_files else ""
             findings.append(ok(f"{found.loaded.path or 'the environment'} and the files that it names{others}"))
-        return findings
+        return [*findings, *map(ok, found.choices)]
 
     def _ask(self, path: str) -> Awaitable[dict[str, Any]]:
         """Return the node's answer, or {}. Each route is requested once."""

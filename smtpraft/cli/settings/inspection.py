@@ -65,7 +65,7 @@ def _check_one(path: str | None) -> tuple[str, list[str], list[str]]:
     """Return the name of a configuration, its errors and its warnings."""
     found = review(path)
     problems = [*found.mistakes, *found.problems]
-    warnings = [*found.warnings, *found.certificate_doubts, *found.unit_doubts, *found.settings.ignored]
+    warnings = [*found.warnings, *found.choices, *found.certificate_doubts, *found.unit_doubts, *found.settings.ignored]
     if found.settings.unknown:
         warnings.append(f"only the node's own settings were checked: {found.settings.unknown}")
     elif not problems:

@@ -43,12 +43,23 @@ def check(data_dir: Path) -> int:
 
 @pytest.mark.parametrize(
     ("text", "status", "said"),
-    [("6", Exit.OK, "holds the level at 6"), (str(LEVEL), Exit.OK, "no way back"), ("", Exit.CONFIG, "is empty")],
+    [
+        ("1", Exit.OK, "holds the cluster's current level"),
+        ("6", Exit.OK, "holds the level at 6"),
+        (str(LEVEL), Exit.OK, "no way back"),
+        ("", Exit.CONFIG, "is empty"),
+    ],
 )
 def test_config_check_names_the_hold(tmp_path: Path, capsys, text: str, status: int, said: str) -> None:
     (tmp_path / "hold-level").write_text(text)
     assert check(tmp_path) == status
     assert said in capsys.readouterr().err
+
+
+def test_one_node_never_advises_to_end_the_hold() -> None:
+    """It does not know if the other nodes are upgraded."""
+    for hold in range(1, LEVEL + 1):
+        assert all("delete" not in hold_level.warning("data", hold, reached) for reached in (0, LEVEL - 1))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -40,6 +40,22 @@ def test_a_file_that_is_not_toml_is_a_finding(tmp_path: Path, capsys: pytest.Cap
     assert [line for line in lines[1:] if not line.startswith("UNKNOWN")] == []
 
 
+@pytest.mark.parametrize(("hold", "verdicts"), [("1", ["OK", "OK"]), ("7", ["OK", "OK"]), ("seven", ["CRITICAL"])])
+def test_a_held_level_is_named_and_is_no_fault(
+    nobody: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], hold: str, verdicts: list[str]
+) -> None:
+    (tmp_path / "hold-level").write_text(hold)
+    (tmp_path / "node.toml").write_text(
+        f'[admin]\nlisten = "{nobody}"\n[node]\ndata_dir = "{tmp_path}"\n'
+        f'[smtp]\nlisten = "{nobody}"\nhostname = "mx.example.org"\n[delivery]\nroutes = "*=discard:"\n'
+        f'nameservers = "{nobody}"\n'
+    )
+    _, lines = findings(capsys, "-c", str(tmp_path / "node.toml"))
+    of_config = [line for line in lines if line.split()[1] == "config"]
+    assert [line.split()[0] for line in of_config] == verdicts, of_config
+    assert "hold-level" in of_config[-1]
+
+
 def test_a_machine_without_a_configuration_is_told_to_make_one(
     nobody: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
