@@ -45,7 +45,6 @@ from smtpraft.control.document import DocumentRefused, NotAdopted
 from smtpraft.control.invitations import Invitations
 from smtpraft.control.join_protocol import JoinResponder
 from smtpraft.control.named_tokens import NamedTokens
-from smtpraft.control.program_routes import check_level
 from smtpraft.delivery.copies.files import FOLDER as COPIES_FOLDER
 from smtpraft.delivery.copies.folder import CopyFolder
 from smtpraft.delivery.copies.keeper import MailboxCopies
@@ -132,7 +131,7 @@ class Daemon:
             read_file=lambda: file if self._reread is None else self._reread(),
             try_filters=_try_filters,
             on_revision=self._publish_revision,
-            level=lambda: min(self.node.level, self._options.hold_level or self.node.level),
+            level=lambda: self.node.level,
         )
         self._manager = manager
         self._sockets = sockets
@@ -245,8 +244,7 @@ class Daemon:
         self.machine = SpoolMachine(str(database), node_id)
         try:
             hold = hold_level.read(self.data_dir)
-            if hold is not None:
-                check_level(self.config.delivery.routes, hold)
+            hold_level.check_routes(self.config.delivery.routes, hold)
             self._options = dataclasses.replace(node_options(config, self._secret), hold_level=hold)
             self.node = Node(self._options, self.machine)
             self._certificates.prepare_acme(config, self.node, self._member_ids)

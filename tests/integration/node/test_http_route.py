@@ -144,6 +144,21 @@ async def test_a_node_that_holds_the_level_refuses_the_route_in_its_file(tmp_pat
         await wait_level(stage.cluster)
 
 
+async def test_the_hold_of_any_level_keeps_the_routes_of_the_level_that_is_reached(tmp_path: Path) -> None:
+    """The next upgrade begins so, and so does the way back from it."""
+    async with Stage(tmp_path, count=1, expected=["hold-level"]) as stage:
+        (node,) = stage.cluster.nodes
+        await wait_level(stage.cluster)
+        (node.directory / "data" / hold_level.FILE_NAME).write_text("1\n")
+        await stage.restart(*stage.kill(node))
+        await wait_level(stage.cluster)
+        node.configure(delivery={"routes": [{"domain": "*", "to": URL}]})
+        for command in (("reload",), ("config", "check")):
+            result = await smtpraft(*command, "--config", config_of(node))
+            assert result.returncode == 0, result.stdout + result.stderr
+        await stage.restart(*stage.kill(node))
+
+
 @pytest.mark.slow
 async def test_a_node_with_many_messages_of_25_mb_for_a_slow_program_stays_within_512_mb(tmp_path: Path) -> None:
     count, may_read = 30, asyncio.Event()
