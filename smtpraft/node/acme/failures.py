@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final
@@ -23,6 +24,9 @@ _CHALLENGE_REMEDIES: Final = {
     "caa": "allow this authority in the domain's CAA record",
     "serverInternal": STATUS_REMEDY,
 }
+_NO_ADDRESS: Final = re.compile("NXDOMAIN looking up A|no valid A records found|could not resolve URL|: no such host")
+"""How Let's Encrypt, Pebble and other authorities written in Go say that a name has no address in DNS."""
+_TOKEN_PATH: Final = re.compile(r"/\.well-known/acme-challenge/[\w-]+")
 _REMEDIES: Final = {
     "accountDoesNotExist": _ACCOUNT_REMEDY,
     "badCSR": "use another kind of key in tls.key_file",
@@ -75,10 +79,19 @@ def refusal(problem: Problem, retry_after_s: int = 0, *, is_final: bool = False)
 
 
 def challenge_problem(by_name: Mapping[str, Problem]) -> str:
-    """Describe why the authority could not validate each of these names."""
-    reasons = "; ".join(f"{name}: {problem}" for name, problem in by_name.items())
-    remedies = dict.fromkeys(_remedy(problem, _CHALLENGE_REMEDIES) or _HTTP_REMEDY for problem in by_name.values())
-    return f"the authority could not validate {quoted(reasons)}; {'; '.join(remedies)}"
+    """Describe why the authority could not validate each of these names.
+
+    Each new node fails so until its DNS records are published, and `status` shows that for every node. So the names
+    without an address share one short reason. Other reasons are quoted, without the tokens in their URLs.
+    """
+    unpublished = [name for name, problem in by_name.items() if _NO_ADDRESS.search(quoted(problem))]
+    others = {name: problem for name, problem in by_name.items() if name not in unpublished}
+    reasons = [f"{name}: {_TOKEN_PATH.sub('/...', str(problem))}" for name, problem in others.items()]
+    remedies = [_remedy(problem, _CHALLENGE_REMEDIES) or _HTTP_REMEDY for problem in others.values()]
+    if unpublished:
+        reasons.insert(0, f"{', '.join(unpublished)}: it finds no address in DNS")
+        remedies.insert(0, _CHALLENGE_REMEDIES["dns"])
+    return f"the authority could not validate {quoted('; '.join(reasons))}; {'; '.join(dict.fromkeys(remedies))}"
 
 
 def _remedy(problem: Problem, remedies: Mapping[str, str]) -> str:
