@@ -1,7 +1,7 @@
 """Turns the state of all members into troubles, each with its remedy, and into one headline. No I/O.
 
 This is the only judge of the cluster: the status page, `smtpraft status` and `smtpraft check setup` show what it finds.
-A new trouble is one function in `RULES`, with its kind in `KINDS`, and a row in docs/troubleshooting.md.
+A new trouble is one function in `RULES`, with its kind in `KINDS`, and a row in docs/signs.md.
 """
 
 from __future__ import annotations
@@ -1098,7 +1098,19 @@ def _how_to_reach(facts: ClusterFacts, missing: Sequence[str]) -> str:
             f"Start {whom} ({commands}). If a node runs, open its port to the other nodes and give it the same "
             "secret: its log says which. A node with a very slow link, or far too little CPU, also seems missing."
         )
+        remedies.append(_if_lost(facts, silent))
     return " ".join(remedies)
+
+
+def _if_lost(facts: ClusterFacts, silent: Sequence[str]) -> str:
+    """Return the remedy for members that cannot be started, because their machines or disks are gone."""
+    if not facts.has_quorum or _lacks_storing_majority(facts):  # the members cannot be changed
+        return "If a majority of the disks is lost for good, `smtpraft help manual operations` says how to recover."
+    node = silent[0] if len(silent) == 1 else "NODE"
+    lost = f"If the machine or the disk of {silent[0] if len(silent) == 1 else 'a node'} is lost for good"
+    if facts.service.revision:  # only a cluster with a document can invite
+        return f"{lost}, run `smtpraft member invite --replace {node}`."
+    return f"{lost}, start the node with an empty data directory, and run `smtpraft member replace {node}`."
 
 
 def _reasons(name: str, by_node: Mapping[str, str]) -> list[str]:

@@ -15,6 +15,7 @@ import pytest
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.troubles.absence import EXITS, REFUSALS
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
+from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.cluster.network.handshake import HandshakeRefused, Reason
 from smtpraft.cluster.network.handshake_results import OUTSIDERS_MAX, RECENT_S, RETURNED_S, Sighting, Sightings
 from smtpraft.config import ConfigError
@@ -78,6 +79,22 @@ def test_nobody_is_told_to_start_a_member_that_is_connected(has_quorum: bool) ->
 def test_a_handshake_that_timed_out_explains_nothing() -> None:
     (trouble,) = judged(Sighting("c", "refused", Reason.UNSPECIFIED.name)).troubles
     assert trouble.remedy.startswith("Start it")
+
+
+@pytest.mark.parametrize(
+    ("facts", "advice"),
+    [
+        ({"service": ServiceFacts(revision=1)}, "`smtpraft member invite --replace c`"),
+        ({}, "`smtpraft member replace c`"),
+        ({"service": ServiceFacts(revision=1), "voters": [*"abcde"], "missing": [*"cd"]}, "invite --replace NODE`"),
+        ({"has_quorum": False, "missing": ["b", "c"]}, "says how to recover"),
+    ],
+)
+def test_the_owner_of_a_dead_machine_is_told_the_one_way_that_works(facts: dict[str, Any], advice: str) -> None:
+    """Only a cluster with a document can invite, and only one with a majority can replace a member."""
+    (trouble,) = judged(**facts).troubles
+    assert advice in trouble.remedy
+    assert len(re.findall("replace|recover", trouble.remedy)) == 1
 
 
 def test_a_refusal_adds_no_trouble_while_the_member_answers() -> None:
@@ -158,8 +175,7 @@ in_source = pytest.mark.skipif(not (ROOT / "Makefile").exists(), reason="not in 
 
 def signs() -> list[str]:
     """Return all that stands between backticks in the first column of the manual's table."""
-    section = read("troubleshooting.md").partition("## Signs, causes and cures")[2].partition("\n## ")[0]
-    return re.findall(r"`(.+?)`", "\n".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE)))
+    return re.findall(r"`(.+?)`", "\n".join(re.findall(r"^\| (.*?) \|", read("signs.md"), re.MULTILINE)))
 
 
 def syntax() -> Iterator[tuple[str, ast.AST]]:
@@ -181,7 +197,7 @@ def test_every_kind_of_fatal_error_has_its_remedy_and_its_row() -> None:
             kinds |= set(re.findall(r"\w+", ast.unparse(handler.type)))  # type: ignore[arg-type]
     older = {"SlowDisk"}  # a member of an earlier release may report it
     assert kinds | {"Exception"} | older == set(EXITS), "see `EXITS` in admin/troubles/absence.py"
-    assert set(EXITS) - set(signs()) == set(), "add a row to docs/troubleshooting.md"
+    assert set(EXITS) - set(signs()) == set(), "add a row to docs/signs.md"
 
 
 @in_source

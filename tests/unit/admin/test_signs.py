@@ -85,9 +85,8 @@ EVERYTHING_WRONG: Final = ClusterFacts(
 
 
 def signs() -> str:
-    """Return the first column of the table."""
-    section = read("troubleshooting.md").partition("## Signs, causes and cures")[2].partition("\n## ")[0]
-    return "\n".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE))
+    """Return the first column of the tables."""
+    return "\n".join(re.findall(r"^\| (.*?) \|", read("signs.md"), re.MULTILINE))
 
 
 def test_the_table_has_exactly_the_alerts_that_are_shipped() -> None:
