@@ -5,6 +5,8 @@ test_mail_store.py has the domain on three hosts.
 
 from __future__ import annotations
 
+import json
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +14,8 @@ from typing import Final
 
 import pytest
 
-from tests.manual import to_type
+from smtpraft._version import __version__
+from tests.manual import prose, to_type
 from tests.rig.cluster.previous import unpack
 
 from . import kubelet, kubernetes
@@ -196,3 +199,42 @@ def test_a_kubelet_runs_the_relay(net: Internet, host: Machine) -> None:
     for pod, address in addresses.items():
         send(net, f"{address}:2525", f"By way of {pod}")
     wait_relayed(net, *(f"By way of {pod}" for pod in addresses))
+
+
+@pytest.mark.usefixtures("_kubernetes")
+def test_an_upgrade_in_kubernetes_keeps_the_operators_changes() -> None:
+    """The API server and the controllers run, but no pod does."""
+    upgrade, undo, upgrade_domain, undo_domain, compare, apply = to_type("containers.md", "Upgrade in Kubernetes")
+    networks = "192.168.0.0/16"
+    changes = re.findall(r"`(kubectl (?:set env|scale) .*?)`", prose("containers.md"))
+    with internet() as net:
+        cluster = kubernetes.Kubernetes(net)
+
+        def specs() -> str:
+            """Return all that the StatefulSets and the DaemonSet ask for."""
+            found = json.loads(cluster.type("kubectl get statefulset,daemonset -o json"))["items"]
+            return json.dumps([each["spec"] for each in found], sort_keys=True)
+
+        earlier = f"sed 's#registry.invalid#localhost#; s#:{__version__}#:earlier#'"
+        for name in ("smtpraft", "domain"):
+            cluster.type(f"{earlier} deploy/kubernetes/{name}.yaml | kubectl apply -f -")
+        cluster.type("\n".join(changes).replace("=NETWORK", f"={networks}"))
+        before = specs()
+        assert networks in before
+        assert '"replicas": 4' in before
+
+        def wait_recorded() -> None:
+            """`rollout undo` needs the controllers' record of each revision."""
+            seen = "--for=jsonpath={.status.observedGeneration}=$(kubectl get $it -o jsonpath={.metadata.generation})"
+            cluster.type(f"for it in $(kubectl get statefulset,daemonset -o name); do kubectl wait $it {seen}; done")
+
+        for script, tag in ((upgrade + upgrade_domain, __version__), (undo + undo_domain, "earlier")) * 2:
+            wait_recorded()
+            cluster.type(script)
+            assert specs() == before.replace(":earlier", f":{tag}")
+
+        cluster.type(upgrade + upgrade_domain)
+        undone = [line for line in cluster.type(compare).splitlines() if line.startswith("-")]
+        assert all(any(value in line for line in undone) for value in (networks, "replicas: 4"))
+        cluster.type(f"sed -i 's#10.0.0.0/8#{networks}#; s#replicas: 3#replicas: 4#' manifest.yaml\n{apply}")
+        assert specs() == before.replace(":earlier", f":{__version__}")
