@@ -97,6 +97,7 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
     "containers.md": {
         "A trial on one machine": "ops/test_docker.py::test_the_trial_relays_what_waited_on_the_volumes_of_a_release",
         "A relay in Kubernetes": "ops/test_docker.py::test_the_pods_relay_and_a_lost_one_is_replaced",
+        "Upgrade in Kubernetes": "ops/test_docker.py::test_an_upgrade_in_kubernetes_keeps_the_operators_changes",
         **dict.fromkeys(("Three Docker hosts", "A domain in Kubernetes"), _STORE),
     },
     "operations.md": {"Change addresses": _MOVE}
