@@ -45,9 +45,11 @@ def test_a_held_level_is_named_and_is_no_fault(
     nobody: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], hold: str, verdicts: list[str]
 ) -> None:
     (tmp_path / "hold-level").write_text(hold)
+    (token := tmp_path / "token").write_text("0123456789abcdef" * 4)
+    token.chmod(0o600)
     (tmp_path / "node.toml").write_text(
-        f'[admin]\nlisten = "{nobody}"\n[node]\ndata_dir = "{tmp_path}"\n'
-        f'[smtp]\nlisten = "{nobody}"\nhostname = "mx.example.org"\n[delivery]\nroutes = "*=discard:"\n'
+        f'[admin]\nlisten = "{nobody}"\ntoken_file = "{token}"\n[node]\ndata_dir = "{tmp_path}"\n'
+        f'[smtp]\nlisten = "127.0.0.1:0"\nhostname = "mx.example.org"\n[delivery]\nroutes = "*=discard:"\n'
         f'nameservers = "{nobody}"\n'
     )
     _, lines = findings(capsys, "-c", str(tmp_path / "node.toml"))
