@@ -132,7 +132,8 @@ async def test_each_failure_of_an_order_has_its_kind_and_remedy(
 
             await fails(FailureKind.UNREACHABLE, "set acme.ca_file", request, authorities="")
             await fails(FailureKind.REFUSED, "correct acme.contact", request, contact="@")
-            await fails(FailureKind.CHALLENGE, f"could not validate {SHARED_NAME}", request, contact="a@example.org")
+            unpublished = f"could not validate {SHARED_NAME}: it finds no address in DNS; publish"
+            await fails(FailureKind.CHALLENGE, unpublished, request, contact="a@example.org")
             names.add(Zone(DOMAIN, "mail A 127.0.0.1", {}, lambda line: None))
             issued = await order(request, contact="b@example.org")
             assert isinstance(issued, IssuedChain), issued
