@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from itertools import chain, repeat
 from typing import Annotated, Final, Literal
 
@@ -30,8 +30,9 @@ from smtpraft.admin.requests import (
     needs_one_of,
 )
 from smtpraft.admin.routes import ALL_NODES_S, ANSWER_S, JSON, AccessRole, Handlers, WaitSettings, get, post
+from smtpraft.admin.source import READ_BYTES_MAX, MessageSourceView, source_view
 from smtpraft.admin.tracing.search import FilterView
-from smtpraft.admin.tracing.summary import summary_view
+from smtpraft.admin.tracing.summary import Summaries, summary_view
 from smtpraft.admin.troubles.condition import FORGET_HARM
 from smtpraft.admin.views import Cursor, MessageView, doc
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members
@@ -44,6 +45,7 @@ from smtpraft.spool.selection import MARKABLE, STATES_IN_QUEUE, MailQuery, why_s
 from smtpraft.spool.types import (
     NO_SUMMARY,
     NUMBER_END,
+    HeaderSummary,
     MessageId,
     MessageNotFound,
     id_of_number,
@@ -68,7 +70,7 @@ _SAY_WHAT: Final = f'send {{"ids": [1 to {IDS_MAX} queue ids]}} or {{"all": true
 _FLAG: Final = FieldRule("$name must be true or false")
 _POSITION: Final = FieldRule("$name must be a queue id from the previous response")
 _Details = Annotated[
-    Literal["0", "1"], doc("1: add `header_from`, `key` and `subject`, from this node's history."), IGNORE_INVALID
+    Literal["0", "1"], doc("1: add `header_from`, `key` and `subject`. The page may end early."), IGNORE_INVALID
 ]
 
 
@@ -94,7 +96,7 @@ class QueueQuery(FilterView, kw_only=True):
     after: (
         Annotated[
             MessageId,
-            doc("List the messages after this queue id: `next` of the previous page."),
+            doc("List the messages that follow this queue id in `order`: `next` of the previous page."),
             FieldRule(before=empty_as_absent, after=parse_message_id),
         ]
         | UnsetType
@@ -110,11 +112,29 @@ class QueueQuery(FilterView, kw_only=True):
     ) = UNSET
     total: Annotated[Literal["0", "1"], doc("1: also count all messages that match."), IGNORE_INVALID] = "0"
     details: _Details = "0"
+    order: (
+        Annotated[
+            Literal["oldest", "newest"],
+            doc("Which messages come first. Absent: the oldest. Releases before 0.7.0 ignore it."),
+            FieldRule("order must be oldest or newest", before=empty_as_absent),
+        ]
+        | UnsetType
+    ) = UNSET
 
     @property
     def is_linearizable(self) -> bool:
         """True if a majority must confirm the read."""
         return ReadQuery(linearizable=self.linearizable).is_linearizable
+
+    @property
+    def is_newest_first(self) -> bool:
+        """True if the list goes from the newest message backwards."""
+        return self.order == "newest"
+
+    @property
+    def recipients_max(self) -> int:
+        """The number of recipients to show of each message."""
+        return RECIPIENTS_WHOLE if self.recipients is UNSET else self.recipients
 
 
 class QueueChangeRequest(Struct):
@@ -133,6 +153,16 @@ class QueueChangeRequest(Struct):
     piece: Annotated[bool, _FLAG] = False
     after: Annotated[str | None, doc("`next` of the previous response."), _POSITION] = None
     through: Annotated[str | None, doc("`through` of the previous response."), _POSITION] = None
+    listed_with: (
+        Annotated[
+            FilterView,
+            doc(
+                "With `ids`: the filter of `/v1/queue` that listed them. Only those that still match it are changed, "
+                "a release skips what one with `filter` skips, and the record of changes names it."
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 _Selection = Annotated[QueueChangeRequest, needs_one_of("ids", "all", "filter")]
@@ -146,8 +176,8 @@ class QueueChangeView(Struct):
     unknown: Annotated[list[str], doc("The given ids that are not in the queue.")]
     next: Annotated[str | None, doc("With `piece`: where to continue; null when all is done.")] | UnsetType = UNSET
     through: Annotated[str, doc("With `piece`: the last id to change. Newer messages stay.")] | UnsetType = UNSET
-    matched: Annotated[int, doc("With `filter` or `dry_run`: the messages that were selected.")] | UnsetType = UNSET
-    skipped: Annotated[int, doc("A release with `filter`: the matched messages that stay held.")] | UnsetType = UNSET
+    matched: Annotated[int, doc("With a filter or `dry_run`: the messages that were selected.")] | UnsetType = UNSET
+    skipped: Annotated[int, doc("A release with a filter: the matched messages that stay held.")] | UnsetType = UNSET
     skipped_as: Annotated[dict[str, int], doc("Their numbers by `held_as`.")] | UnsetType = UNSET
     unmarked: (
         Annotated[int, doc("A hold below level 8: the selected messages that `helpdesk` can still release.")]
@@ -178,8 +208,9 @@ class QueueHandlers(Handlers):
         serves: Callable[[str], bool] = lambda domain: False,
         wait_settings: WaitSettings | None = None,
         members: Members | None = None,
+        summaries: Summaries | None = None,
     ) -> None:
-        """`search` finds the messages with a Message-ID, and has their summaries: the queue stores neither.
+        """`search` finds the messages with a Message-ID, which the queue does not store.
 
         `serves` is True for a local domain: only those have aliases. `members` are told of a flush of all mail.
         """
@@ -188,21 +219,24 @@ class QueueHandlers(Handlers):
         self._wait_settings = wait_settings
         self._client = client
         self._search = search
+        self._summaries = summaries
 
     @get("/v1/queue", AccessRole.READ, answers={200: {JSON: MessagePageView}}, timeout_s=None)
     async def list_messages(self, request: web.Request, query: QueueQuery) -> web.StreamResponse:
-        """List the queued messages, oldest first.
+        """List the queued messages, oldest first unless `order` says otherwise.
 
         A page ends early if its messages have very many recipients, or if few match the filter. Continue until `next`
         is null. The filter's `recipient` and `domain` look only at recipients that still wait.
         """
         wanted = query.mail_query(STATES_IN_QUEUE)
-        after = None if query.after is UNSET else query.after
-        recipients_max = RECIPIENTS_WHOLE if query.recipients is UNSET else query.recipients
         if wanted == _ALL:
             async with asyncio.timeout(ANSWER_S):
                 found = await self._client.listing(
-                    limit=query.limit, after=after, recipients_max=recipients_max, linearizable=query.is_linearizable
+                    limit=query.limit,
+                    after=query.after or None,
+                    recipients_max=query.recipients_max,
+                    linearizable=query.is_linearizable,
+                    newest_first=query.is_newest_first,
                 )
             more = b', "total": %d' % self._client.counts()["messages"] if query.total == "1" else b""
         else:
@@ -210,55 +244,70 @@ class QueueHandlers(Handlers):
                 before = await self._client.catch_up() if query.is_linearizable else NUMBER_END
             wanted = await self._for_queue(wanted)
             async with asyncio.timeout(ALL_NODES_S):
-                found = await self._filtered(wanted, after, before, query.limit, recipients_max)
+                found = await self._filtered(wanted, query, before)
                 more = b', "filtered": true, "filters": %s' % to_json(wanted.conditions()).encode()
                 if query.total == "1":
                     more += b', "total": %d' % sum([len(part) async for part, _ in self._select(wanted, 0, before)])
+        if query.details == "1":
+            found = await self._with_details(request, found)
         following = b"null" if found.following is None else b'"%s"' % found.following.encode()
-        messages = await self._with_details(request, found.messages) if query.details == "1" else found.messages
-        pieces = [*chain.from_iterable(zip(repeat(b", "), messages))][1:]  # megabytes: copy none here
+        pieces = [*chain.from_iterable(zip(repeat(b", "), found.messages))][1:]  # megabytes: copy none here
         end = b'], "next": %s, "time": %.3f%s}' % (following, time.time(), more)
         return await stream(request, [b'{"messages": [', *pieces, end], JSON)
 
-    async def _with_details(self, request: web.Request, messages: Sequence[bytes]) -> list[bytes]:
-        """Add the fields of `SummaryView` to the JSON of each message. That may be megabytes, so a thread does it."""
+    async def _with_details(self, request: web.Request, page: Listing) -> Listing:
+        """Add the fields of `SummaryView` to the JSON of each message. That may be megabytes, so a thread does it.
+
+        The page ends early if many headers must be read from the stored texts.
+        """
+        messages = page.messages
         sees_subjects = caller_of(request).sees_subjects
         numbers = await asyncio.to_thread(lambda: [number_of(_decode_listed(message).id) for message in messages])
-        summaries = await self._search.summaries(numbers) if self._search and numbers else {}
+        summaries = [NO_SUMMARY] * len(numbers)
+        if self._summaries is not None and numbers:
+            summaries = await self._summaries.of_page(numbers)
 
-        def extended(message: bytes, number: int) -> bytes:
-            view = summary_view(summaries.get(number, NO_SUMMARY), sees_subjects=sees_subjects)
+        def extended(message: bytes, summary: HeaderSummary) -> bytes:
+            view = summary_view(summary, sees_subjects=sees_subjects)
             return b"%b, %b" % (message.removesuffix(b"}"), to_json(view).removeprefix("{").encode())
 
-        return await asyncio.to_thread(list, map(extended, messages, numbers))
+        following = page.following if len(summaries) == len(numbers) else id_of_number(numbers[len(summaries) - 1])
+        return Listing(await asyncio.to_thread(list, map(extended, messages, summaries)), following)
 
-    async def _filtered(
-        self, wanted: MailQuery, after: MessageId | None, before: int, limit: int, recipients_max: int
-    ) -> Listing:
-        """Return a page of the messages that `wanted` matches. It ends after about `PIECE_S`."""
+    async def _filtered(self, wanted: MailQuery, query: QueueQuery, before: int) -> Listing:
+        """Return a page of the messages below `before` that `wanted` matches. It ends after about `PIECE_S`."""
+        after, limit, newest_first = 0, query.limit, query.is_newest_first
+        if query.after and newest_first:
+            before = min(before, number_of(query.after))
+        elif query.after:
+            after = number_of(query.after)
         end = asyncio.get_running_loop().time() + PIECE_S
         numbers: list[int] = []
         following = None
-        async for part, following in self._select(wanted, number_of(after) if after else 0, before):  # noqa: B007
+        async for part, following in self._select(wanted, after, before, newest_first=newest_first):  # noqa: B007
             numbers += part
             if len(numbers) >= limit or asyncio.get_running_loop().time() >= end:
                 break
         found = await self._client.listing(
-            limit=limit, recipients_max=recipients_max, linearizable=False, numbers=numbers
+            limit=limit,
+            recipients_max=query.recipients_max,
+            linearizable=False,
+            numbers=numbers,
+            newest_first=newest_first,
         )
         return Listing(found.messages, found.following or following)
 
     async def _select(
-        self, wanted: MailQuery, after: int, before: int
+        self, wanted: MailQuery, after: int, before: int, *, newest_first: bool = False
     ) -> AsyncIterator[tuple[list[int], MessageId | None]]:
         """Yield in parts the numbers that `wanted` matches, each part with the id to continue after, or None."""
         if wanted.message_id:
             numbers = [number for number in await self._with_message_id(wanted) if after < number < before]
             others = replace(wanted, message_id="")
             parts = [await self._client.select(others, at - 1, at + 1, 1, is_search=False) for at in numbers]
-            yield [number for part in parts for _, number in part.messages], None
+            yield sorted((number for part in parts for _, number in part.messages), reverse=newest_first), None
         else:
-            async for part in self._client.matching(wanted, after, before):
+            async for part in self._client.matching(wanted, after, before, newest_first=newest_first):
                 yield part
 
     async def _with_message_id(self, wanted: MailQuery) -> list[int]:
@@ -281,7 +330,7 @@ class QueueHandlers(Handlers):
         if message is None:
             raise MessageNotFound
         if query.details == "1":
-            (message,) = await self._with_details(request, [message])
+            (message,) = (await self._with_details(request, Listing([message], None))).messages
         return web.Response(body=message, content_type=JSON)
 
     @get(
@@ -295,6 +344,15 @@ class QueueHandlers(Handlers):
     async def get_message_body(self, request: web.Request) -> web.StreamResponse:
         """Get the content of a message."""
         return await stream(request, await self._client.body(message_id(request)), "message/rfc822")
+
+    @get("/v1/queue/{id}/source", AccessRole.OPERATE, parameters=QUEUE_ID, errors=(404,))
+    async def get_message_source(self, request: web.Request) -> MessageSourceView:
+        """Get the header of a message and the beginning of its body, as text of a limited length."""
+        info = await self._client.get(message_id(request), linearizable=False)
+        if info is None:
+            raise MessageNotFound
+        beginning = await self._client.beginning(info, READ_BYTES_MAX)
+        return await asyncio.to_thread(source_view, beginning, info.size_bytes)
 
     @post("/v1/queue/hold", errors=(409,), timeout_s=None)
     async def hold_messages(self, body: _Selection) -> QueueChangeView:
@@ -380,6 +438,11 @@ class QueueHandlers(Handlers):
             return await self._change_all(action, op, body)
         if body.ids is UNSET:
             raise ApiError(400, _SAY_WHAT)
+        if body.listed_with is not UNSET:
+            if is_helpdesk:
+                raise ApiError(403, "the role helpdesk must name messages by queue id alone, without listed_with")
+            wanted = await self._for_queue(_filter_of(body.listed_with, "listed_with"))
+            return await self._change_listed(action, op, body.ids, wanted, is_dry_run=body.dry_run)
         async with asyncio.timeout(ANSWER_S):
             ids, unknown = await self._split_known(body.ids)
             if is_helpdesk and op == commands.RELEASE:
@@ -452,6 +515,31 @@ class QueueHandlers(Handlers):
             view.next, view.through = following, id_of_number(before - 1)
         return view
 
+    async def _change_listed(
+        self, action: str, op: int, given: list[str], wanted: MailQuery, *, is_dry_run: bool
+    ) -> QueueChangeView:
+        """Change those of the `given` messages that `wanted` matches now."""
+        async with asyncio.timeout(ANSWER_S):
+            ids, unknown = await self._split_known(given)
+        listed = set(map(number_of, ids))
+        numbers: list[int] = []
+        if listed:
+            async with asyncio.timeout(ALL_NODES_S):
+                async for part, _ in self._select(wanted, min(listed) - 1, max(listed) + 1):
+                    numbers += filter(listed.__contains__, part)
+        view = QueueChangeView(action, 0, unknown, matched=len(numbers))
+        async with asyncio.timeout(ANSWER_S):
+            if op == commands.RELEASE:
+                skipped: Counter[str] = Counter()
+                numbers = await self._to_release(numbers, wanted, skipped)
+                view.skipped, view.skipped_as = skipped.total(), dict(skipped)
+            if is_dry_run:
+                return view
+            if numbers:
+                view.changed = await self._client.change(op, [id_of_number(number) for number in numbers])
+        log.info("queue %s ids=%d changed=%d", action, len(ids), view.changed)
+        return view
+
     async def _to_release(self, numbers: list[int], wanted: MailQuery, skipped: Counter[str]) -> list[int]:
         """Return those of the matched `numbers` that the filter may release, and count the rest in `skipped`."""
         chosen = []
@@ -499,19 +587,21 @@ def _check_consistent(body: QueueChangeRequest) -> None:
     after, through = _position("after", body.after), _position("through", body.through)
     if body.ids is not UNSET and (body.piece or after or through):
         raise ApiError(400, "piece, after and through go with all or filter, not with ids")
+    if body.ids is UNSET and body.listed_with is not UNSET:
+        raise ApiError(400, "listed_with goes with ids, not with all or filter")
     if after and through and after > through:
         raise ApiError(400, "after is beyond through: send `next` and `through` of the previous response")
 
 
-def _filter_of(given: FilterView) -> MailQuery:
+def _filter_of(given: FilterView, field: str = "filter") -> MailQuery:
     """Return the filter of a change. An empty value is refused: an unset variable in a script must not widen it."""
     if empty := [name for name, value in asdict(given).items() if value == ""]:
-        raise ApiError(400, f"filter: {empty[0]} is empty")
+        raise ApiError(400, f"{field}: {empty[0]} is empty")
     wanted = given.mail_query(STATES_IN_QUEUE)
     if wanted == _ALL:
         raise ApiError(400, 'the filter has no condition; send {"all": true} to change every message')
     if wanted.since_ms >= wanted.until_ms:
-        raise ApiError(400, "filter: since must be earlier than until")
+        raise ApiError(400, f"{field}: since must be earlier than until")
     return wanted
 
 

@@ -249,12 +249,19 @@ class Selected(NamedTuple):
 
 
 def select(
-    connection: apsw.Connection, wanted: MailQuery, after: int, before: int, limit: int, *, is_search: bool
+    connection: apsw.Connection,
+    wanted: MailQuery,
+    after: int,
+    before: int,
+    limit: int,
+    *,
+    is_search: bool,
+    newest_first: bool = False,
 ) -> Selected:
     """Return up to `limit` queued messages with numbers between `after` and `before` that `wanted` matches.
 
     One call scans `SCANNED_MESSAGES` at most. A search goes from the newest message backwards, and looks at all
-    recipients. Otherwise the oldest comes first, and only recipients that still wait count.
+    recipients. Otherwise only recipients that still wait count, and the oldest comes first unless `newest_first`.
 
     A recipient also matches by the alias that led to it. Only a search goes by the alias's domain:
     a change of the mail to a domain must spare what that domain forwards elsewhere.
@@ -262,7 +269,8 @@ def select(
     assert wanted.message_id == wanted.trace == wanted.key == "", "the queue does not store these"
     if wanted.number:
         after, before = max(after, wanted.number - 1), min(before, wanted.number + 1)
-    order = "ORDER BY id DESC" if is_search else "ORDER BY id"
+    is_backwards = is_search or newest_first
+    order = "ORDER BY id DESC" if is_backwards else "ORDER BY id"
     values: dict[str, int | str] = {name: getattr(wanted, name) for name in wanted.__struct_fields__}
     values |= {"after": after, "before": before}
     in_range = "FROM messages WHERE id > :after AND id < :before"
@@ -270,7 +278,7 @@ def select(
     with connection:
         edge = _pairs(connection.execute(f"{rows} {order} LIMIT 1 OFFSET {SCANNED_MESSAGES - 1}", values))
         if edge:
-            values |= {"after": edge[0][1] - 1} if is_search else {"before": edge[0][1] + 1}
+            values |= {"after": edge[0][1] - 1} if is_backwards else {"before": edge[0][1] + 1}
         if wanted.client:
             listed = connection.execute(f"SELECT json_group_array(DISTINCT client_host) {in_range}", values).get
             hosts = [host for host in msgspec.json.decode(listed) if _is_in_network(host, wanted.client)]

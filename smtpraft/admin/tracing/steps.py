@@ -27,7 +27,7 @@ from smtpraft.types import NodeId
 
 _OPERATOR_TEXTS: Final = {
     "held": "held by an operator",
-    "released": "released by an operator",
+    "released": "released by an operator or the help desk",  # the log does not say which; the record of changes does
     "flushed": "retried early, after a flush or a change of its route",
     "deleted": End.DELETED.text,
     "done": "left the queue",

@@ -26,7 +26,7 @@ from smtpraft.admin.caller import caller_of
 from smtpraft.admin.requests import ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.steps import TraceStepView, ended_steps, in_wall_time, story_steps
-from smtpraft.admin.tracing.summary import SummaryView, summary_view
+from smtpraft.admin.tracing.summary import Summaries, SummaryView, summary_view
 from smtpraft.admin.views import HeaderFrom, Key, MessageView, Subject, doc
 from smtpraft.cluster.base.queries import Members, Query
 from smtpraft.cluster.base.status import NodeStatus
@@ -133,7 +133,8 @@ class Tracing(Handlers):
 
     tag = "queue"
 
-    def __init__(self, node: TracingNode, client: SpoolClient, search: MailSearch) -> None:
+    def __init__(self, node: TracingNode, client: SpoolClient, search: MailSearch, summaries: Summaries) -> None:
+        self._summaries = summaries
         self._search = search
         self._node = node
         self._client = client
@@ -161,7 +162,8 @@ class Tracing(Handlers):
         if info is None and ended is None and story.acceptance is None and not story.events:
             raise ApiError(404, "neither in the queue nor in the history", "no-such-message")
         shown = await self._client.shown(message, linearizable=False) if info else None
-        summary = summary_view(story.summary, sees_subjects=caller_of(request).sees_subjects)
+        stored = await self._summaries.beyond_history([FoundMessage(story, info)])
+        summary = summary_view(stored.get(story.number, story.summary), sees_subjects=caller_of(request).sees_subjects)
 
         def encode() -> bytes:
             steps = ended_steps(ended) if ended and not (story.acceptance and story.end) else story_steps(story, info)

@@ -39,14 +39,13 @@ _MESSAGES: Final = (
     f" (SELECT count(*) {_ITS_RECIPIENTS}),"
     # The primary key already yields the order of `ordinal`. An ORDER BY would cost more than the rest of the query.
     f" (SELECT json_group_array({_RECIPIENT}) {_ITS_RECIPIENTS} AND ordinal < :recipients)"
-    " FROM messages WHERE {} id > :after AND id <= :to ORDER BY id LIMIT :limit"
+    " FROM messages WHERE {only} id > :after AND id <= :to ORDER BY id {direction} LIMIT :limit"
 )
-_ALL: Final = _MESSAGES.format("")
-_NUMBERED: Final = _MESSAGES.format("id IN (SELECT value FROM json_each(:only)) AND")
+_ONLY_NUMBERED: Final = "id IN (SELECT value FROM json_each(:only)) AND"
 
 
 class Listing(NamedTuple):
-    """One page of queued messages in id order, each an ASCII-encoded JSON object."""
+    """One page of queued messages, each an ASCII-encoded JSON object."""
 
     messages: list[bytes]
     following: MessageId | None
@@ -62,19 +61,22 @@ def read_listing(
     bytes_max: int,
     numbers: Sequence[int] | None = None,
     wall_ahead_ms: int = 0,
+    newest_first: bool = False,
 ) -> tuple[list[bytes], int | None]:
     """Return up to `limit` messages with numbers in (after, to], and the number to resume after if more may follow.
 
     Each lists at most `recipients_max` recipients. The page ends early once it has `bytes_max` bytes. If `numbers`
-    is given, other messages are skipped. `wall_ahead_ms` is added to every cluster time.
+    is given, other messages are skipped. `wall_ahead_ms` is added to every cluster time. With `newest_first`, the
+    page begins at `to`, and the next one begins below the returned number.
     """
     values = {"after": after, "to": to, "limit": limit, "recipients": recipients_max, "ahead": wall_ahead_ms}
     only = msgspec.json.encode(numbers).decode()
+    statement = _MESSAGES.format(only="" if numbers is None else _ONLY_NUMBERED, direction="DESC" * newest_first)
     found: list[bytes] = []
     size_bytes = last = 0
     with connection:
         disabled = disabled_logins(connection.cursor())
-        for row in connection.execute(_ALL if numbers is None else _NUMBERED, {**values, "only": only}):
+        for row in connection.execute(statement, {**values, "only": only}):
             text = _message(disabled, *row)
             found.append(text)
             size_bytes += len(text)

@@ -185,16 +185,21 @@ class Reader:
         bytes_max: int,
         numbers: Sequence[int] | None = None,
         wall_ahead_ms: int = 0,
+        newest_first: bool = False,
     ) -> tuple[list[bytes], int | None]:
         """Return messages as JSON; see `read_listing`."""
         assert self._connection is not None, "the reader is open"
-        return read_listing(self._connection, after, to, limit, recipients_max, bytes_max, numbers, wall_ahead_ms)
+        return read_listing(
+            self._connection, after, to, limit, recipients_max, bytes_max, numbers, wall_ahead_ms, newest_first
+        )
 
     @_verified
-    def select(self, wanted: MailQuery, after: int, before: int, limit: int, is_search: bool) -> Selected:
+    def select(
+        self, wanted: MailQuery, after: int, before: int, limit: int, is_search: bool, newest_first: bool = False
+    ) -> Selected:
         """Scan a part of the queue; see `selection.select`."""
         assert self._connection is not None, "the reader is open"
-        return select(self._connection, wanted, after, before, limit, is_search=is_search)
+        return select(self._connection, wanted, after, before, limit, is_search=is_search, newest_first=newest_first)
 
     @_verified
     def first_after(self, at_ms: int) -> int:
