@@ -100,11 +100,12 @@ def admin_routes(
         edit_in_child, document, keys, daemon.monitoring.check_dns, lambda: bool(mail.accounts.logins.elsewhere)
     )
     export = CopiesExport(node, client, daemon.copies, data_dir, member_ids, known_settings)
+    summaries = daemon.monitoring.summaries
     return [
         *ProbeHandlers(node, mail.readiness.checks, is_draining).routes(),
         *status.routes(),
-        *QueueHandlers(client, search, mail.accounts.book.serves, mail.follower.wait_current, node).routes(),
-        *SearchHandlers(search).routes(),
+        *QueueHandlers(client, search, mail.accounts.book.serves, mail.follower.wait_current, node, summaries).routes(),
+        *SearchHandlers(search, summaries).routes(),
         *OutcomeHandlers(daemon.history.feed, node.status, client.to_wall_ms, is_draining).routes(),
         *KeyHandlers(daemon.keys).routes(),
         *MemberHandlers(node).routes(),

@@ -31,7 +31,7 @@ LIST_BYTES_MAX: Final = 1400  # a hundred queue ids
 FIELD_BYTES_MAX: Final = 512  # an entry of a list
 _NAME_BYTES_MAX: Final = 160
 
-_WHICH: Final = "[: {ids}][, out of {among}][: {filter}][: {all}]"
+_WHICH: Final = "[, of those with {listed_with}][: {ids}][, out of {among}][: {filter}][: {all}]"
 _REVISION: Final = "[, as revision {answer.revision}][: {answer.changed}]"
 _EXPIRY: Final = "[; expires {expiry}]"
 TEXTS: Final = {
@@ -96,6 +96,7 @@ TEXTS: Final = {
     "POST /v1/restore/finish": "Delivery allowed after the restore",
     "GET /v1/queue/{id}/body": "Text of the message {id} read",
     "GET /v1/queue/{id}/headers": "Header of the message {id} read",
+    "GET /v1/queue/{id}/source": "Source of the message {id} read",
     "GET /v1/snapshot": "Snapshot with all queued mail downloaded",
     "GET /v1/copies/export": "Copies of the mail for the mailboxes exported",
     "GET /v1/secrets/export": "Keys and passwords exported",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Annotated, Final
 
 from aiohttp import web
@@ -22,7 +22,7 @@ from smtpraft.admin.requests import FieldRule, decimal, empty_as_absent
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.pasted import pasted_address, pasted_domain, pasted_id
 from smtpraft.admin.tracing.steps import TraceStepView, in_wall_time, refusal_step, story_steps
-from smtpraft.admin.tracing.summary import summary_view
+from smtpraft.admin.tracing.summary import Summaries, summary_view
 from smtpraft.admin.tracing.trace import is_received_id
 from smtpraft.admin.views import Cursor, HeaderFrom, Key, Subject, Time, choices, doc
 from smtpraft.protocols.mail.messageid import normal_message_id
@@ -185,8 +185,9 @@ class SearchHandlers(Handlers):
 
     tag = "queue"
 
-    def __init__(self, search: MailSearch) -> None:
+    def __init__(self, search: MailSearch, summaries: Summaries) -> None:
         self._search = search
+        self._summaries = summaries
 
     @get("/v1/search", AccessRole.READ, answers={200: {JSON: SearchView}}, errors=(409,), timeout_s=ALL_NODES_S)
     async def search_mail(self, request: web.Request, query: SearchQuery) -> web.StreamResponse:
@@ -210,7 +211,10 @@ class SearchHandlers(Handlers):
         if is_free_text and not (found.results or found.following or query.after):
             raise ApiError(400, _NOT_SEARCHABLE)
         sees_subjects = caller_of(request).sees_subjects
-        pieces = await asyncio.to_thread(_encode, found, wanted, filters.conditions(), queue.to_wall_ms, sees_subjects)
+        stored = await self._summaries.beyond_history(one for _, one in found.results if isinstance(one, FoundMessage))
+        pieces = await asyncio.to_thread(
+            _encode, found, wanted, filters.conditions(), queue.to_wall_ms, sees_subjects, stored
+        )
         return await stream(request, pieces, JSON)
 
     def _checked_key(self, text: str) -> str:
@@ -299,6 +303,7 @@ def _encode(
     filters: list[str],
     to_wall_ms: Callable[[int], int],
     sees_subjects: bool = False,
+    stored: Mapping[int, HeaderSummary] | None = None,
 ) -> list[bytes]:
     """Return a `SearchView` as JSON. Runs on a thread, and encodes one result at a time to let the loop run."""
 
@@ -321,14 +326,14 @@ def _encode(
     pieces = [to_json(page).removesuffix("]}").encode()]
     for position, result in found.results:
         view = _refusal_view(position, result) if isinstance(result, RefusedMail) else _message_view(position, result)
-        view = replace(view, **asdict(summary_view(_summary_of(result), sees_subjects=sees_subjects)))
+        view = replace(view, **asdict(summary_view(_summary_of(result, stored or {}), sees_subjects=sees_subjects)))
         view.time, view.steps = seconds(position.at_ms), in_wall_time(view.steps, to_wall_ms)
         pieces.append(b", " * (len(pieces) > 1) + to_json(view).encode())
     return [*pieces, b"]}"]
 
 
-def _summary_of(result: FoundMessage | RefusedMail) -> HeaderSummary:
-    return result.summary if isinstance(result, RefusedMail) else result.story.summary
+def _summary_of(result: FoundMessage | RefusedMail, stored: Mapping[int, HeaderSummary]) -> HeaderSummary:
+    return result.summary if isinstance(result, RefusedMail) else stored.get(result.story.number, result.story.summary)
 
 
 def _message_view(position: Position, message: FoundMessage) -> SearchResultView:

@@ -31,6 +31,7 @@ from smtpraft.admin.routes import Route
 from smtpraft.admin.site import StatusPages
 from smtpraft.admin.tracing import trace
 from smtpraft.admin.tracing.senders import SenderHandlers
+from smtpraft.admin.tracing.summary import Summaries
 from smtpraft.admin.troubles import condition
 from smtpraft.control.keys import KeyState
 from smtpraft.errors import SmtpRaftError, Stopped
@@ -40,8 +41,11 @@ from smtpraft.node.monitoring.last_deliveries import LastDeliveries
 from smtpraft.node.monitoring.parts import MonitoredNode
 from smtpraft.node.monitoring.readings import Readings
 from smtpraft.runtime.tasks import Tasks
+from smtpraft.smtp.header_summary import summary_of
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
+from smtpraft.smtp.trace import scanned_header
 from smtpraft.spool.history.node import NodeHistory
+from smtpraft.spool.types import HeaderSummary
 
 log = logging.getLogger("smtpraft.cli.observing")
 
@@ -77,7 +81,8 @@ class Monitoring:
         self._last_deliveries = LastDeliveries(data_dir, delivery.route_records.last_deliveries)
         self._domains = DomainHandlers(self._condition.domains, self.check_dns)
         self._overview = Overview(node, self._watch, self._history, self._charts, self._readings)
-        self._tracing = trace.Tracing(node, client, history.search)
+        self.summaries = Summaries(client, history.search, self._summarize)
+        self._tracing = trace.Tracing(node, client, history.search, self.summaries)
         self._site = StatusPages(self.feed, self._overview, client)
         destinations = DestinationHandlers(delivery.destination, delivery.suspend)
         self.routes: list[Route] = [
@@ -92,6 +97,10 @@ class Monitoring:
             *self.record.routes(),
             *SenderHandlers(history.keeper, client.to_wall_ms).routes(),
         ]
+
+    def _summarize(self, beginning: bytes) -> HeaderSummary:
+        section = scanned_header([beginning])
+        return summary_of(section, with_key=False, with_subject=self._smtp.settings.record_subjects)
 
     def start(self) -> None:
         """Start the tasks. Call it after the node has started."""

@@ -182,7 +182,9 @@ class FakeQueue:
         after: MessageId | None = None,
         recipients_max: int = RECIPIENTS_WHOLE,
         linearizable: bool = True,
+        newest_first: bool = False,
     ) -> Listing:
+        assert not newest_first, "only the real queue lists backwards"
         self._fail(linearizable)
         return self._listing(number_of(after) if after else 0, TIME_MAX_MS, limit, recipients_max)
 

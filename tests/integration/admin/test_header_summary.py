@@ -95,7 +95,7 @@ async def test_mail_is_found_and_listed_by_its_author_and_its_key(tmp_path: Path
 
         await send(node, INVOICE.replace(b"0042", b"0043"))
         node.history.keeper.close()
-        assert summary((await get("/v1/queue?details=1"))["messages"][1]) == dict.fromkeys(SHOWN)
+        assert summary((await get("/v1/queue?details=1"))["messages"][1]) == SHOWN | {"key": None}
 
 
 @pytest.mark.slow

@@ -57,7 +57,7 @@ def test_only_these_reads_are_public_or_need_an_operator() -> None:
         *("/v1/lists", "/v1/lists/entries", "/v1/imports/names"),
         *("/v1/changes", "/v1/senders", "/v1/invitations", "/v1/tokens"),
         *("/v1/config", "/v1/config/history", "/v1/config/revisions/{revision}"),
-        *("/v1/queue/{id}/body", "/v1/queue/{id}/headers", "/v1/snapshot"),
+        *("/v1/queue/{id}/body", "/v1/queue/{id}/headers", "/v1/queue/{id}/source", "/v1/snapshot"),
         *("/v1/users", "/v1/aliases", "/v1/bans", "/v1/operator"),
     }
 

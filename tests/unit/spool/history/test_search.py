@@ -155,7 +155,7 @@ async def test_a_story_has_each_attempt_and_what_operators_did(cluster: Cluster)
         ("accepted", "from <ann@example.org> by 192.0.2.1, helo c, TLSv1.2 X, user ann"),
         ("deferred", "<bob@example.net>: 4.0.0 reply 1 (at mx[::1], TLSv1.3)"),
         ("held", "held by an operator"),
-        ("released", "released by an operator"),
+        ("released", "released by an operator or the help desk"),
         ("failed", "<bob@example.net>: 4.0.0 reply 2 (at mx[::1], TLSv1.3)"),
         ("notified", f"the notification is {notification}"),
         ("done", "left the queue"),
