@@ -1,211 +1,180 @@
-// The view Mail: the search, the lists of held and waiting messages, the release of several at once, and who sends most.
+// The view Mail: the search form, and the list of the mail that the URL asks for, newest first.
+// Without a text in the search box, the states of the queue are listed by /v1/queue. All else is listed by /v1/search.
 
-const QUEUE_EVERY_MS = 3000;
-const SENDERS_EVERY_MS = 30000;
-const MAIL_COLUMNS = 6;
-const STATE_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", waiting: "warn", held: "lead", returned: "bad", refused: "bad", poison: "bad", kept: "bad", notifying: "warn", quarantined: "bad" };
-let search = null;  // the search that is shown: its query, results and last answer
+const MAIL_EVERY_MS = 3000;
+const RECENT_EVERY_MS = 10000;  // a search asks all nodes
+const MAIL_PAUSE_FACTOR = 10;  // a filter may read the whole queue: the pause is at least so many times as long as that
+const QUEUE_ROWS = 25;
+const QUEUE_RECIPIENTS = 20;  // among these, a row looks for the recipient to show
+// The states that /v1/queue can list, each with the state that includes it.
+const QUEUE_STATES = { waiting: "waiting", queued: "waiting", deferred: "waiting", held: "held", quarantined: "held", kept: "held", poison: "held" };
+const MAIL_TABS = { "": "All", waiting: "Waiting", held: "Held", quarantined: "Quarantined", returned: "Returned", refused: "Refused" };
+const NO_MAIL = {
+  "": ["No mail yet", "Each message appears here, whichever node has accepted or refused it."],
+  waiting: ["No mail is waiting", "Mail that cannot be delivered at once appears here."],
+  held: ["No mail is held", "Mail that waits for a release appears here."],
+  quarantined: ["The quarantine is empty", "Mail that a rule or filter has quarantined appears here."],
+};
+const CONDITION_NAMES = { sender: "Envelope sender", recipient: "Recipient", domain: "From or to", user: "Login", client: "Client", message_id: "Message-ID", since: "Since", until: "Until", state: "State" };
+const URL_CONDITIONS = ["message_id", "since", "until"];  // the form has no field for these
 
-// After a 4yz reply the sender keeps its message, and tries again.
-const stepName = (step) => (step.what === "refused" && step.reply?.startsWith("4") ? FOR_NOW : step.what);
-const senderOf = (mail) => isolated(mail.sender || "<>");
-const authorOf = (mail) => isolated(mail.header_from || mail.sender || "<>");
-const isQueued = (result) => ["waiting", "held"].includes(result.state);
+// The list that is shown. `asked` is its URL's query, `text` that of the search box, and `filter` has the other conditions
+// but `state`, as /v1/queue names them. `totals` counts the queued mail that matches `filter`, by state.
+let mailList = null;
+
 const waitingIn = ({ queue }) => queue.queued + queue.deferred;
-const mayRelease = (mail) => mail.state === "held" && (may("operate") || (may("helpdesk") && ["quarantined", "kept"].includes(mail.held_as) && !mail.is_user_disabled));
-
-function statePill(mail) {
-  const state = !mail.id ? stepName(mail.steps[0]) : mail.held_as in STATE_TONES ? mail.held_as : mail.state;
-  return pill(STATE_TONES[state] || "", state);
+const hasFilter = (list) => Object.keys(list.filter).length > 0;
+const withState = (filter, state) => (state ? { ...filter, state } : filter);
+function mailUrl(query) {
+  const given = String(new URLSearchParams(Object.entries(query).filter(([, value]) => value)));
+  return given ? `#mail?${given.replaceAll("%40", "@")}` : "#mail";
 }
-// A row of any list of mail. Its id is an attribute, so that `update` never reuses the row for another message.
-function mailRow(mail, { time, recipient, reply, open }) {
-  const name = `${moment(time)}: ${mail.id || "a refusal"}, from ${mail.header_from || mail.sender || "<>"}`;
-  const line = (text, attributes = {}) => (text ? el("p", attributes, isolated(text)) : null), soft = { class: "soft" };
-  return el("tr", { "data-id": mail.id },
-    el("td", { class: "tick" }, mayRelease(mail) ? el("input", { type: "checkbox", value: mail.id, "aria-label": `Select ${name}` }) : null),
-    el("td", { class: "when" }, button({ class: "link", "aria-label": name }, day(time) === day(Date.now() / 1000) ? clock(time) : `${day(time).replace(/ \d+$/, "")}, ${clock(time).slice(0, 5)}`, open)),
-    el("td", { class: "state" }, statePill(mail)),
-    el("td", { class: "from" }, el("p", {}, authorOf(mail)), mail.header_from && mail.header_from !== mail.sender ? el("p", soft, "via ", senderOf(mail)) : null),
-    el("td", { class: "to" }, line(recipient ?? "–"), mail.recipient_count > 1 ? el("p", soft, `and ${whole(mail.recipient_count - 1)} more`) : null),
-    el("td", { class: "details" }, line(mail.subject, { class: "subject" }), line(reply, { class: "reply soft" }), mail.key ? el("p", soft, "key ", isolated(mail.key)) : null));
-}
+const conditionText = (name, value) => `${CONDITION_NAMES[name]} ${["since", "until"].includes(name) && Number(value) ? moment(Number(value)) : value}`;
 
-// ---- the selection ----
-// Lets the user select messages in a card, and release them. The selection is a set of ids, since rows come and go.
-function selectable(cardId) {
-  const card = $(cardId), all = card.querySelector("[data-all]"), release = card.querySelector("[data-release]");
-  let offered = new Map(), chosen = new Set();
-  const draw = () => {
-    for (const box of card.querySelectorAll("tbody [type=checkbox]")) box.checked = chosen.has(box.value);
-    all.hidden = release.hidden = !offered.size;
-    all.checked = chosen.size > 0 && chosen.size === offered.size;
-    all.indeterminate = chosen.size > 0 && !all.checked;
-    release.disabled = !chosen.size;
-    setText(release, chosen.size ? `Release ${counted(chosen.size, "message", "messages")}…` : "Release…");
-  };
-  card.addEventListener("change", ({ target }) => {
-    if (target === all) chosen = new Set(all.checked ? offered.keys() : []);
-    else if (target.checked) chosen.add(target.value);
-    else chosen.delete(target.value);
-    draw();
-  });
-  release.addEventListener("click", () => askToRelease([...offered.values()].filter((mail) => chosen.has(mail.id)), () => { chosen.clear(); draw(); }));
-  // Takes the messages that the card shows now. One that is no longer shown is no longer selected.
-  return (shown) => {
-    offered = new Map(shown.filter(mayRelease).map((mail) => [mail.id, mail]));
-    chosen = new Set([...chosen].filter((id) => offered.has(id)));
-    draw();
-  };
-}
-const offerResults = selectable("found"), offerHeld = selectable("held");
+// ---- the URL and the form ----
+const formConditions = () => Object.fromEntries([...new FormData($("search-form"))].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value));
 
-function askToRelease(messages, clear) {
-  const ids = messages.map((mail) => mail.id), count = counted(ids.length, "message", "messages");
-  askToChange({
-    title: `Release ${count}?`, note: "Released mail is delivered, and is not checked again.", button: "Release",
-    shown: [el("ul", { class: "chosen", tabindex: 0 }, ...messages.map((mail) => el("li", {}, statePill(mail), el("span", {}, authorOf(mail), el("small", {}, " ", isolated(mail.subject || mail.id))))))],
-    run: () => talk("/v1/queue/release", { ids }),
-    done: ({ changed }) => (changed < ids.length ? [el("p", {}, `${whole(changed)} of ${count} released. The others were no longer held.`)] : null),
-    after: () => { clear(); loadQueue(true); renewResults(ids); },
-  });
-}
-
-// ---- the search ----
-// Shows the search that the URL names, or without one the queue.
 function showMail(query) {
-  const form = $("search-form"), fields = [...form.elements].filter((field) => field.name);
-  for (const field of fields) field.value = query?.get(field.name) ?? "";
+  const form = $("search-form");
+  for (const field of form.elements) if (field.name) field.value = query?.get(field.name) ?? "";
   for (const choice of form.querySelectorAll("select")) choice.selectedIndex = Math.max(0, choice.selectedIndex);
-  if (fields.some((field) => field.name !== "q" && field.value)) $("filters").open = true;
-  $("found").hidden = !query;
-  $("queue-lists").hidden = Boolean(query);
-  search = null;
-  if (query) startSearch(); else loadQueue(true);
+  startSearch(Object.fromEntries(URL_CONDITIONS.filter((name) => query?.get(name)).map((name) => [name, query.get(name)])));
+  if (query?.get("id")) openStory(query.get("id"));
 }
-// The conditions in the form. Without any, the search lists all mail.
-function formQuery() {
-  const given = [...new FormData($("search-form"))].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value);
-  return new URLSearchParams(given.length ? given : { q: "" });
+function startSearch(more = {}) {
+  const asked = { ...formConditions(), ...more }, { q: text = "", state = "", within, ...filter } = asked;
+  if (within) filter.since = Math.floor((last ? last.time : Date.now() / 1000) - within);
+  mailList = { asked, text, state, filter, isQueue: !text && state in QUEUE_STATES, items: [], answer: null, totals: {}, chosen: new Set(), turn: 0 };
+  setText($("mail-outcome"), "");
+  setText($("search-status"), mailList.isQueue ? "Reading the queue…" : "Asking all nodes…");
+  drawMailList();
+  const tabs = $("mail-states"), current = tabs.querySelector("[aria-current]");  // on a phone, the tabs scroll
+  tabs.scrollLeft = current.offsetLeft + current.offsetWidth / 2 - tabs.offsetLeft - tabs.clientWidth / 2;
+  return loadMailList();
 }
-const searchUrl = (query) => `#mail?${String(new URLSearchParams(query)).replaceAll("%40", "@")}`;
 
-function startSearch() {
-  const query = formQuery();
-  if (query.has("within")) query.set("since", Math.floor((last ? last.time : Date.now() / 1000) - query.get("within")));
-  query.delete("within");
-  search = { query, results: [], answer: null };
-  drawResults();
-  return continueSearch();
+// ---- loading ----
+// Loads the list anew, or with `after` its next page.
+async function loadMailList(after = "") {
+  const list = mailList, turn = ++list.turn, began = performance.now(), isCurrent = () => list === mailList && turn === list.turn;
+  list.reloadAt = Infinity;
+  const beside = after ? null : Promise.all([loadTotals(list), loadLogin(list)]);
+  const answer = await (list.isQueue ? queuePage(list, after) : searchPage(list, after));
+  if (!isCurrent()) return;
+  if (answer.ok) Object.assign(list, { answer, items: [...(after ? list.items : []), ...answer.items], hasMorePages: Boolean(after) });
+  list.error = answer.ok ? "" : errorOf(answer);
+  drawMailList();
+  await beside;
+  if (!isCurrent()) return;
+  drawMailList();
+  const pauseMs = list.isQueue ? 0 : RECENT_EVERY_MS;
+  list.reloadAt = performance.now() + Math.max(pauseMs, (performance.now() - began) * MAIL_PAUSE_FACTOR);
 }
-async function continueSearch() {
-  const mine = search;
-  if (mine.isBusy) return;
-  mine.isBusy = true;
-  setText($("search-status"), "Asking all nodes…");
-  const answer = await talk(`/v1/search?${mine.query}&after=${encodeURIComponent(mine.answer?.next || "")}`);
-  const results = await Promise.all((answer.results || []).map(withHoldReason));
-  mine.isBusy = false;
-  if (mine !== search) return;  // a newer search is under way
-  if (answer.ok) Object.assign(mine, { answer, results: [...mine.results, ...results] });
-  drawResults();
-  if (!answer.ok) setText($("search-status"), errorOf(answer));
+async function queuePage({ filter, state }, after) {
+  const answer = await talk(`/v1/queue?${new URLSearchParams({ ...filter, state, after, order: "newest", limit: QUEUE_ROWS, recipients: QUEUE_RECIPIENTS, details: 1, linearizable: 0 })}`);
+  return { ...answer, items: answer.messages?.map((message) => fromQueue(message, filter.recipient || filter.domain)) };
 }
-// Only the queue knows why a message is held.
+async function searchPage({ filter, state, text }, after) {
+  const answer = await talk(`/v1/search?${new URLSearchParams({ q: text, ...withState(filter, state), after })}`);
+  return { ...answer, items: await Promise.all((answer.results || []).map(withHoldReason)) };
+}
 async function withHoldReason(result) {
-  if (result.state !== "held") return result;
-  const { held_as: heldAs, is_user_disabled: isUserDisabled } = await talk(`/v1/queue/${result.id}?linearizable=0`);
-  return { ...result, held_as: heldAs, is_user_disabled: isUserDisabled };
+  return result.state === "held" ? { ...result, ...holdFacts(await talk(`/v1/queue/${result.id}?linearizable=0`)) } : result;
 }
-// Returns the search's answer for one message, with `result` if it was found. `about` limits it to a recipient.
-async function findMessage(id, about) {
-  const answer = await talk(`/v1/search?q=${id}${about ? `&recipient=${encodeURIComponent(about)}` : ""}`);
-  const result = answer.results?.find((one) => one.id === id);
-  if (!result && answer.ok && about?.startsWith("@")) return findMessage(id);  // its recipients are in several subdomains
-  return { ...answer, result: result && await withHoldReason(result) };
-}
-function replaceResult(result) {
-  const place = search ? search.results.findIndex((one) => one.id === result.id) : -1;
-  if (place >= 0) { search.results[place] = result; drawResults(); }
-}
-async function renewResults(ids) {
-  for (const { id, about } of (search?.results || []).filter((one) => ids.includes(one.id))) {
-    const { result } = await findMessage(id, about);
-    if (result) replaceResult(result);
+// The overview counts all waiting and all held mail. Other counts must be asked for.
+async function loadTotals(list) {
+  if (list.text) return;
+  const states = new Set(hasFilter(list) ? ["waiting", "held"] : []);
+  if (list.isQueue && QUEUE_STATES[list.state] !== list.state) states.add(list.state);
+  for (const state of states) {
+    const { total } = await talk(`/v1/queue?${new URLSearchParams({ ...list.filter, state, total: 1, limit: 1, recipients: 0, linearizable: 0 })}`);
+    list.totals[state] = total;
   }
 }
-function drawResults() {
-  const { results, answer, query } = search, { next, since, unanswered = [], problems = [], gaps = [] } = answer || {};
-  const found = results.length ? `${counted(results.length, "result", "results")}${next ? " so far" : ""}${results.length > 1 ? ", newest first" : ""}.` : next ? "Nothing found so far." : "Nothing found.";
-  if (answer) setText($("search-status"), `${found}${since && !next ? ` The history begins ${day(since)}, ${clock(since)}.` : ""}`);
-  redraw("search-notes", [
+// Returns how many queued messages match the list's filter and `state`; undefined if that is not known.
+function totalOf(list, state) {
+  if (list.text) return undefined;
+  if (!state) return list.totals.waiting + list.totals.held || undefined;
+  if (hasFilter(list) || QUEUE_STATES[state] !== state) return list.totals[state];
+  return last ? (state === "held" ? last.queue.held : waitingIn(last)) : undefined;
+}
+// The queue and the recent mail renew themselves, but not under the hands of somebody who selects or reads on.
+async function renewMailList() {
+  const list = mailList, isLive = list && (list.isQueue || !Object.keys(list.asked).length);
+  if (isLive && performance.now() >= list.reloadAt && !list.chosen.size && !list.hasMorePages && !document.querySelector("dialog[open]")) await loadMailList();
+}
+// Takes a newer state of one message, from its story.
+function replaceResult(result) {
+  const place = mailList.isQueue ? -1 : mailList.items.findIndex((one) => one.id === result.id);
+  if (place >= 0) { mailList.items[place] = result; drawMailList(); }
+}
+
+// ---- drawing ----
+function drawMailList() {
+  const list = mailList, { items, answer } = list, next = answer?.next, hadFocus = $("found").contains(document.activeElement);
+  drawMailHead();
+  drawLogin(list);
+  redraw("search-notes", searchNotes(answer ?? {}).map((text) => el("li", {}, text)));
+  $("search-more").hidden = !next;
+  $("results").hidden = !answer || (!items.length && Boolean(next));
+  const rows = items.map((mail, place) => mailRow(mail, { isSelectable: isSelectable(mail), open: () => openStoryOf(mailList.items[place]) }));
+  redraw("result-rows", rows.length || !answer ? rows : [emptyRow(MAIL_COLUMNS, ...noMailText(list))]);
+  drawSelection();
+  if (hadFocus) keepFocusInList();
+}
+// The tabs, the conditions and the count: what follows the overview.
+function drawMailHead() {
+  const list = mailList, { asked, filter, state } = list;
+  const tabs = Object.entries({ ...MAIL_TABS, [state]: MAIL_TABS[state] ?? stateLabel(state) });
+  redraw("mail-states", tabs.map(([name, label]) => {
+    const count = QUEUE_STATES[name] === name && totalOf(list, name);
+    return el("a", { href: mailUrl({ ...asked, state: name }), "aria-current": name === state ? "true" : null }, label, count ? el("b", {}, whole(count)) : null);
+  }));
+  redraw("mail-conditions", Object.entries(filter).map(([name, value]) => {
+    const without = mailUrl({ ...asked, [name]: "", ...(name === "since" ? { within: "" } : {}) }), text = conditionText(name, value);
+    return el("li", {}, isolated(text), el("a", { href: without, title: "Remove this condition", "aria-label": `Remove the condition ${text}` }, "✕"));
+  }));
+  $("mail-clear").hidden = !list.text && !hasFilter(list);
+  if (list.error || list.answer) setText($("search-status"), list.error || countText(list));
+  drawMailActions();
+}
+function stateLabel(state) {
+  const { text } = [...$("search-form").elements.state.options].find((option) => option.value === state);
+  return text[0].toUpperCase() + text.slice(1);
+}
+function countText(list) {
+  const { items, answer: { next, since } } = list, order = items.length > 1 ? ", newest first" : "";
+  const begins = since && !next ? ` The history begins ${day(since)}, ${clock(since)}.` : "";
+  if (!items.length) return `${next ? "Nothing found so far." : "Nothing found."}${begins}`;
+  if (!Object.keys(list.asked).length) return "Recent mail on all nodes, newest first.";
+  if (!list.isQueue) return `${counted(items.length, "result", "results")}${next ? " so far" : ""}${order}.${begins}`;
+  const total = next ? Math.max(totalOf(list, list.state) ?? 0, items.length) : items.length;
+  return `${counted(total, "message", "messages")}${order}. ${QUEUE_STATES[list.state] === "held" ? "Held mail waits for a release." : "The nodes keep trying."}`;
+}
+function searchNotes({ unanswered = [], problems = [], gaps = [] }) {
+  return [
     ...(unanswered.length ? [`No answer from ${unanswered.join(", ")}: mail that was refused there is missing.`] : []),
     ...problems.map((problem) => `${problem.node}: ${problem.text}${problem.time ? ` (${moment(problem.time)})` : ""}`),
     ...gaps.map((gap) => `There is no history from ${moment(gap.since)} to ${moment(gap.until)}.`),
-  ].map((text) => el("li", {}, text)));
-  if (!next && document.activeElement === $("search-more")) $("results").focus({ preventScroll: true });
-  $("search-more").hidden = !next;
-  $("results").hidden = !answer || (!results.length && Boolean(next));
-  const rows = results.map((result, place) => mailRow(result, {
-    time: result.time, recipient: result.recipients[0], reply: result.steps.findLast((step) => step.reply)?.reply ?? result.steps.at(-1)?.text,
-    open: () => openStory(search.results[place].id, search.results[place]),
-  }));
-  const isPart = ["q", "user"].some((name) => /^\p{L}[^@:\s]*$/u.test(query.get(name) || "") && !query.get(name).includes("."));
-  const hint = isPart ? "A part of an address finds nothing, nor does a name or a word of a subject. Search for a whole address, as in ann@example.org, a domain, a queue id or a Message-ID." : "Try the recipient’s address, the sender’s domain, or fewer filters.";
-  redraw("result-rows", rows.length || !answer ? rows : [emptyRow(MAIL_COLUMNS, "No mail matches", hint)]);
-  offerResults(results);
+  ];
+}
+function noMailText(list) {
+  if (!list.text && !hasFilter(list)) return NO_MAIL[list.state] ?? [`No ${list.state} mail`];
+  if (list.state) return [`No ${list.state} mail matches`, "The tab “All” searches the mail of all states."];
+  const isPart = /^\p{L}[^@:\s.]*$/u.test(list.text);
+  return ["No mail matches", isPart ? "A part of an address finds nothing, nor does a name or a word of a subject. Search for a whole address, as in ann@example.org, a domain, a queue id or a Message-ID." : "Try the recipient’s address, the sender’s domain, or fewer filters."];
+}
+// If the element that had the focus is gone, the keyboard goes on from the head of the list.
+function keepFocusInList() {
+  const focused = document.activeElement;
+  if (focused === document.body || !focused.checkVisibility()) $("mail-summary").focus({ preventScroll: true });
 }
 
-// ---- the oldest messages ----
-const oldest = {
-  held: { limit: 25, turn: 0, count: (view) => view.queue.held, note: "not delivered until somebody releases it", none: ["No mail is held", "Quarantined and kept mail appears here."] },
-  waiting: { limit: 12, turn: 0, count: waitingIn, note: "the nodes keep trying", none: ["No mail is waiting", "Mail that cannot be delivered at once appears here."] },
-};
-
-// A filter may read the whole queue, so it is used only for mail that the overview has counted.
-async function loadOldest(state) {
-  const list = oldest[state], turn = ++list.turn, count = list.count(last);
-  list.loaded = { count, time: last.time };
-  const answer = count ? await talk(`/v1/queue?linearizable=0&details=1&limit=${Math.min(list.limit, count)}&recipients=1&state=${state}`) : { ok: true, messages: [] };
-  if (turn !== list.turn) return;
-  const { messages = [] } = answer, isPart = count > messages.length;
-  setText($(`${state}-note`), count ? `${counted(count, "message", "messages")}, oldest first: ${list.note}.` : "");
-  $(`${state}-all`).hidden = !isPart;
-  const rows = messages.map((message) => mailRow(message, { time: message.arrival_time, recipient: message.recipients[0]?.address, reply: message.last_reply, open: () => openStory(message.id) }));
-  const none = !answer.ok ? ["This list is not available", errorOf(answer)] : answer.next ? ["The queue is long", "“Show all” searches it."] : list.none;
-  redraw(`${state}-rows`, rows.length ? rows : [emptyRow(MAIL_COLUMNS, ...none)]);
-  if (state === "held") offerHeld(messages);
-}
-// Held mail changes rarely, and may lie at the end of a long queue: it is read again when its count changes, or after a while.
-const HELD_EVERY_S = 30;
-async function loadQueue(isChanged = false) {
-  if (!last || search) return;
-  const { loaded } = oldest.held, isStale = isChanged || loaded?.count !== last.queue.held || last.time - loaded.time > HELD_EVERY_S;
-  await Promise.all([loadOldest("waiting"), isStale && loadOldest("held")]);
-}
-// No list may say "no mail" under a count that is not 0, or the reverse.
-function followQueue(view) {
-  if (Object.values(oldest).some((list) => !list.loaded || !list.loaded.count !== !list.count(view))) loadQueue();
-}
-
-// ---- who sends most ----
-async function loadSenders() {
-  const answer = await talk("/v1/senders");
-  setText($("senders-note"), answer.messages ? `Of ${counted(answer.messages, "message", "messages")} since ${moment(answer.since)}. A stolen account shows here first.` : "");
-  const mailOf = ({ user, client }) => searchUrl({ ...(user ? { user } : { client }), within: 3600 });
-  const rows = (answer.senders || []).map((one) => el("tr", {},
-    cell("", { class: "long" }, el("span", {}, el("a", { href: mailOf(one), title: "Find its mail" }, isolated(one.user || one.client)), " ", el("small", {}, one.user ? `last from ${one.client}` : "no login"))),
-    cell("Last sender", { class: "long" }, senderOf(one)), cell("Messages", { class: "num" }, whole(one.messages)), cell("Recipients", { class: "num" }, whole(one.recipients))));
-  redraw("sender-rows", listedRows(answer, rows, { columns: 4, none: ["Nobody has sent mail in the last hour"] }));
-}
-
-$("search-form").addEventListener("submit", (event) => { event.preventDefault(); go(searchUrl(formQuery())); });
-$("search-more").addEventListener("click", continueSearch);
-document.querySelector("[data-panel=mail]").addEventListener("click", ({ target }) => {
+$("search-form").addEventListener("submit", (event) => { event.preventDefault(); go(mailUrl(formConditions())); });
+$("search-more").addEventListener("click", () => loadMailList(mailList.answer.next));
+$("result-rows").addEventListener("click", ({ target }) => {
   const isPlain = !target.closest("button, .tick") && getSelection().isCollapsed;
-  if (isPlain) target.closest("tbody tr")?.querySelector(".when button")?.click();  // all of a row opens its story
+  if (isPlain) target.closest("tr")?.querySelector(".when button")?.click();  // all of a row opens its story
 });
-panels.mail = { show: showMail, follow: followQueue };
-panels["mail/senders"] = { show: loadSenders };
-poll("mail", loadQueue, QUEUE_EVERY_MS);
-poll("mail/senders", loadSenders, SENDERS_EVERY_MS);
+panels.mail = { show: showMail, follow: drawMailHead };
+poll("mail", renewMailList, MAIL_EVERY_MS);

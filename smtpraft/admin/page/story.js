@@ -1,86 +1,156 @@
-// The dialog with one message's story and its actions.
+// The dialog with one message's story and its actions. While it is open, the URL names it: `#mail?id=…`.
 
-const STEP_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad" };
-let story = null;  // the dialog's content: the queue id, the result, the header fields
+const STEP_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad", held: "lead" };
+// The steps that a person can cause, each with its word in the record of changes.
+const RECORDED_STEPS = { held: "held", released: "released", deleted: "deleted", flushed: "retried" };
+const RECORDED_WITHIN_S = 10;  // between the record of a request and the step that it has caused
+const NOTIFICATION_STEP = /^(.*notification (?:is|about) )([0-9A-Z]{12})$/s;
+let story = null;  // the dialog's content: its key, the result, the changes that name it, and the header or source if read
 
-function openStory(id, result) {
-  story = { id, result, headers: null, turn: 0 };
-  setText($("message-title"), id ? `Message ${id}` : "A refusal");
+// A refusal has no queue id. Its time, node and first recipient name it.
+const storyKey = (mail) => mail.id ?? [mail.time, mail.node, mail.recipients[0] ?? ""].join("/");
+const isRefusalKey = (key) => key.includes("/");
+
+// A row of the queue has no steps, so its story must be asked for first.
+const openStoryOf = (mail) => openStory(storyKey(mail), mail.steps.length ? mail : null);
+
+function openStory(key, result = null) {
+  story = { key, result, changes: [], headers: null, source: null, turn: 0 };
+  history.replaceState(null, "", mailUrl({ ...mailList.asked, id: key }));
+  setText($("message-title"), isRefusalKey(key) ? "A refusal" : `Message ${key.slice(0, 40)}`);
+  $("message-link").href = mailUrl({ id: key });
   setText($("message-status"), "");
   fill("message-actions", []);
   fill("message-body", [empty("Asking all nodes…")]);
-  $("message").showModal();
+  if (!$("message").open) $("message").showModal();
   if (result) drawStory();
-  if (id) loadStory();
+  if (!result || result.id) loadStory();
+}
+// The event fires late: by then, the URL may name another view, or another story may be open.
+$("message").addEventListener("close", () => {
+  if ($("message").open || shownPanel !== "mail") return;
+  history.replaceState(null, "", mailUrl(mailList.asked));
+  if (document.activeElement !== document.body && !$("message").contains(document.activeElement)) return;
+  const row = [...$("result-rows").rows].find((one) => one.dataset.id === story.key);
+  (row?.querySelector(".when button") ?? $("mail-summary")).focus({ preventScroll: true });
+});
+
+// ---- loading ----
+// Returns the search's answer, with `result` if the message was found. `about` limits it to a recipient.
+async function findMessage(id, about) {
+  const answer = await talk(`/v1/search?${new URLSearchParams({ q: id, recipient: about ?? "" })}`);
+  const result = answer.results?.find((one) => one.id === id.toUpperCase());
+  if (!result && answer.ok && about?.startsWith("@")) return findMessage(id);  // its recipients are in several subdomains
+  return { ...answer, result: result && await withHoldReason(result) };
+}
+async function findRefusal(key) {
+  const since = Number(key.split("/")[0]);
+  const answer = await talk(`/v1/search?${new URLSearchParams({ state: "refused", since, until: (since + 0.001).toFixed(3), limit: 200 })}`);
+  return { ...answer, result: answer.results?.find((one) => storyKey(one) === key) };
 }
 async function loadStory() {
-  const mine = story, turn = ++mine.turn, answer = await findMessage(mine.id, mine.result?.about);
+  const mine = story, turn = ++mine.turn;
+  const answer = await (isRefusalKey(mine.key) ? findRefusal(mine.key) : findMessage(mine.key, mine.result?.about));
+  const wasChanged = may("operate") && answer.result?.steps.some((step) => step.index && step.what in RECORDED_STEPS);
+  const record = wasChanged ? await talk(`/v1/changes?match=${answer.result.id}`) : {};
   if (mine !== story || turn !== mine.turn) return;
   if (!answer.result) {
     fill("message-actions", []);
-    fill("message-body", [empty(answer.ok ? "It has left the queue, and no node has its history" : errorOf(answer))]);
+    fill("message-body", [answer.ok ? empty("No node knows this message", "It is not in the queue, and its history has expired or is on a node that does not answer.") : empty(errorOf(answer))]);
     return;
   }
-  mine.result = answer.result;
+  Object.assign(mine, { result: answer.result, changes: record.events ?? [] });
   drawStory();
-  replaceResult(answer.result);
+  if (answer.result.id) replaceResult(answer.result);
 }
-// Only on a click: the record of changes names whoever reads a header.
-async function loadHeaders() {
-  const mine = story, answer = await talk(`/v1/queue/${mine.id}/headers`);
+// Only on a click: the record of changes names whoever reads a header or a source.
+async function readStored(part) {
+  const mine = story, answer = await talk(`/v1/queue/${mine.result.id}/${part}`);
   if (mine !== story) return;
   setText($("message-status"), answer.ok ? "" : errorOf(answer));
-  mine.headers = answer.headers;
+  if (!answer.ok) return;
+  mine[part] = part === "headers" ? answer.headers : answer;
   drawStory();
+  const shown = $(part === "headers" ? "message-header" : "message-source");
+  shown.focus();
+  shown.scrollIntoView({ block: "end" });
 }
+
+// ---- drawing ----
 function drawStory() {
-  const { result, headers } = story, foreign = (text) => text && isolated(text);
+  const { result } = story, foreign = (text) => text && isolated(text);
   const more = result.recipient_count - result.recipients.length;
+  const mailOf = (name, value) => value && el("a", { href: mailUrl({ [name]: value }), title: "List its mail" }, isolated(value));
   redraw("message-body", [
+    el("div", { class: "verdict" }, statePill(result), el("p", {}, isolated(whyHeld(result)))),
     pairs([
-      ["State", statePill(result)], ["State and story of", foreign(result.about)], ["Refused by", foreign(result.rule)],
-      ["Subject", foreign(result.subject)], ["From", foreign(result.header_from)], ["Envelope sender", senderOf(result)],
+      ["State and story of", foreign(result.about)], ["Refused by", foreign(result.rule)],
+      ["Subject", foreign(result.subject)], ["From", foreign(result.is_bounce ? authorName(result) : result.header_from)], ["Envelope sender", !result.is_bounce && isolated(senderName(result))],
       ["To", result.recipients.length && el("ul", {}, ...result.recipients.map((one) => el("li", {}, isolated(one))), more > 0 ? el("li", {}, `and ${whole(more)} more`) : null)],
       ["Message-ID", foreign(result.message_id)], ["Idempotency key", foreign(result.key)], ["Client", foreign([result.client, result.helo && `(${result.helo})`].filter(Boolean).join(" "))],
-      ["Login", foreign(result.user)], ["TLS", foreign(result.tls)], ["Sender checks", foreign(result.sender_checks)], ["Size", result.size_bytes && bytes(result.size_bytes)],
+      ["Login", mailOf("user", result.user)], ["TLS", foreign(result.tls)], ["Sender checks", foreign(result.sender_checks)], ["Size", result.size_bytes && bytes(result.size_bytes)],
     ]),
     el("h3", {}, "Its story"),
-    el("ol", { class: "steps" }, ...result.steps.map((step) => el("li", {},
-      el("span", { class: "soft" }, step.time ? moment(step.time) : ""), el("b", { class: STEP_TONES[stepName(step)] }, stepName(step)),
-      el("span", {}, step.node ? `${step.node}: ` : "", isolated(step.text))))),
-    ...(headers ? [el("h3", {}, "Its header"), el("pre", { id: "message-header", tabindex: 0 }, ...headers.map(([name, value]) => el("p", {}, el("b", {}, isolated(name), ": "), isolated(value))))] : []),
-    ...(!headers && may("operate") && isQueued(result) ? [el("p", { class: "reveal soft" }, button({ class: "link" }, "Show its header", loadHeaders), " The record of changes notes that you have read it.")] : []),
+    el("ol", { class: "steps" }, ...result.steps.map((step) => el("li", { "data-tone": STEP_TONES[stepName(step)] },
+      el("span", { class: "soft" }, step.time ? shortMoment(step.time) : ""), el("b", { class: STEP_TONES[stepName(step)] }, stepName(step)),
+      el("span", {}, step.node ? el("span", { class: "node" }, `${step.node}: `) : null, ...stepText(step))))),
+    el("div", {}, ...storedParts()),
   ]);
-  redraw("message-actions", [...listButtons(result), ...(isQueued(result) ? actionsOf(result) : [])]);
+  redraw("message-actions", [...listButtons(result), ...(isQueued(result) ? storyActions(result) : [])]);
   if ($("message").open && !document.activeElement.closest("dialog")) $("message-close").focus();
+}
+function stepText(step) {
+  const author = authorOfStep(step);
+  if (author) return [isolated(`${RECORDED_STEPS[step.what]} by ${author}`)];
+  const isWritten = story.result.is_bounce && step.what === "accepted";
+  const text = isWritten ? step.text.replace(/^from <> by itself/, "written by this cluster") : step.text;
+  const linked = (isWritten || step.what === "notified") && NOTIFICATION_STEP.exec(text);
+  return linked ? [linked[1], el("a", { href: mailUrl({ id: linked[2] }) }, linked[2])] : [isolated(text)];
+}
+// The queue does not know who has changed a message. The record of changes does, if it names the message's id.
+function authorOfStep(step) {
+  if (!step.index || !(step.what in RECORDED_STEPS)) return null;
+  const saysSo = new RegExp(`^\\d+ messages? ${RECORDED_STEPS[step.what]}\\b`);
+  const found = story.changes.filter((change) => saysSo.test(change.text) && Math.abs(change.time - step.time) < RECORDED_WITHIN_S);
+  return new Set(found.map((change) => change.author)).size === 1 ? found[0].author : null;
+}
+function storedParts() {
+  const { result, headers, source } = story, mayRead = may("operate") && isQueued(result);
+  const offers = [!source && button({}, "Show its source", () => readStored("source")), !headers && button({}, "Show its header, decoded", () => readStored("headers"))].filter(Boolean);
+  return [
+    el("div", {}, ...(source ? [sourceBlock(source)] : [])),
+    el("div", {}, ...(headers ? [el("h3", {}, "Its header"), el("pre", { id: "message-header", tabindex: 0 }, ...headers.map(([name, value]) => el("p", {}, el("b", {}, isolated(name), ": "), isolated(value))))] : [])),
+    mayRead && offers.length ? el("p", { class: "reveal" }, ...offers, el("small", {}, "The record of changes notes each reading.")) : null,
+  ];
+}
+// Header and body scroll apart, so that a long header does not hide the body.
+function sourceBlock(source) {
+  const part = (name, text, omittedBytes) => [
+    el("h3", {}, `Source of its ${name}`, omittedBytes ? el("span", { class: "omitted" }, ` ${bytes(omittedBytes)} more are not shown`) : null),
+    el("pre", { class: name, tabindex: 0, dir: "ltr" }, text.replaceAll("\r\n", "\n")),
+  ];
+  return el("div", { id: "message-source", tabindex: -1 }, ...part("header", source.header, source.header_omitted_bytes), ...part("body", source.body, source.body_omitted_bytes));
 }
 
 // ---- retry, hold, release and delete ----
-function actionsOf(result) {
-  const { id, state } = result;
-  const action = (text, name, done, attributes = {}) => button(attributes, text, async () => {
+function storyActions(result) {
+  const { id } = result, allows = (name) => MAIL_ACTIONS[name].allows(result), primary = { class: "primary" };
+  const atOnce = (text, name, done, attributes = {}) => button(attributes, text, async () => {
     const mine = story, answer = await talk(`/v1/queue/${name}`, { ids: [id] });
-    if (mine === story) afterAction(answer, done);
+    if (mine === story) afterStoryAction(!answer.ok ? errorOf(answer) : answer.changed ? done : "Nothing changed: its state is another by now.");
   });
-  const isWaiting = state === "waiting", primary = { class: "primary" };
+  const confirmed = (text, name, attributes = {}) => button(attributes, text, () => askToChangeMail(name, { ids: [id], count: 1, shown: [disabledWarning(name, [result]), previewOf([result])], after: afterStoryAction }));
   return [
-    may("operate") && button({ class: "wrong" }, "Delete…", () => askToDelete(id)),
-    may("operate") && isWaiting && action("Hold", "hold", "Held."),
-    may("helpdesk") && isWaiting && action("Retry now", "flush", "It is tried again now.", primary),
-    mayRelease(result) && action("Release", "release", "Released.", primary),
-    may("helpdesk") && !isWaiting && !mayRelease(result) && el("span", { class: "soft" }, "Only an operator can release it."),
+    allows("delete") && confirmed("Delete…", "delete", { class: "wrong" }),
+    allows("hold") && atOnce("Hold", "hold", "Held."),
+    allows("flush") && atOnce("Retry now", "flush", "It is tried again now.", primary),
+    allows("release") && (result.is_user_disabled ? confirmed("Release…", "release") : atOnce("Release", "release", "Released.", primary)),
+    may("helpdesk") && isReleasable(result) && !allows("release") && el("span", { class: "soft" }, "Only an operator can release it."),
   ].filter(Boolean);
 }
-function askToDelete(id) {
-  let answer = null;
-  askToChange({
-    title: `Delete ${id}?`, note: "The recipients that still wait will not get it, and its sender is not notified. This cannot be undone.", button: "Delete",
-    run: async () => (answer = await talk("/v1/queue/delete", { ids: [id] })), after: () => afterAction(answer, "Deleted."),
-  });
-}
-function afterAction(answer, done) {
-  setText($("message-status"), !answer.ok ? errorOf(answer) : answer.changed ? done : "Nothing changed: its state is another by now.");
+function afterStoryAction(text) {
+  setText($("message-status"), text);
   loadStory();
-  loadQueue(true);
+  if (mailList.isQueue) loadMailList();
 }
-poll("mail", () => $("message").open && story.result && isQueued(story.result) && loadStory(), QUEUE_EVERY_MS);
+poll("mail", () => $("message").open && !$("change").open && story.result && isQueued(story.result) && loadStory(), MAIL_EVERY_MS);
