@@ -45,10 +45,11 @@ _SAFE: Final = {
 }
 _FILES: Final = {
     "index.html": ("index.html",),
-    "page.css": ("page.css",),
+    "page.css": ("page.css", "mail.css"),
     "page.js": (
         *("elements.js", "requests.js", "login.js", "views.js", "charts.js", "nodes.js", "events.js"),
-        *("mail.js", "story.js", "settings.js", "domains.js", "team.js", "page.js"),
+        *("mail_rows.js", "mail.js", "mail_actions.js", "story.js", "senders.js"),
+        *("settings.js", "domains.js", "team.js", "page.js"),
     ),
     "people.js": ("people.js", "rules.js"),
 }

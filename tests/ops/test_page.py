@@ -86,6 +86,14 @@ def search(page: Page, text: str, field: str = "q") -> None:
     page.enter(f"#search-form [name={field}]", text)
 
 
+def show_state(page: Page, label: str) -> None:
+    """Go to the view Mail, without a search, and choose the tab of a state."""
+    page.follow("Mail")
+    page.wait("location.hash === '#mail' && document.getElementById('mail-clear').hidden")
+    page.click("#mail-states a", label)
+    page.wait_text("#mail-states [aria-current]", label)
+
+
 def confirm(page: Page) -> None:
     page.click("#change-do")
     page.wait("!document.getElementById('change').open")
@@ -241,11 +249,12 @@ def test_hold_and_release_work_on_a_phone(page: Page, rig: PageCluster) -> None:
 
 def test_held_mail_does_not_wait_and_the_change_shows_with_its_author(page: Page, rig: PageCluster) -> None:
     message = found(rig, deferred(rig))["id"]
-    page.follow("Mail")
-    page.wait_text(f"#waiting-rows [data-id='{message}']", "deferred")
+    show_state(page, "Waiting")
+    page.wait_text(f"#result-rows [data-id='{message}']", "waiting")
     rig.ask(rig.nodes[2], "/v1/queue/hold", {"ids": [message]})
-    page.wait_text(f"#held-rows [data-id='{message}']", "held")
-    page.wait_text("#waiting-rows", "No mail is waiting")
+    page.wait_text("#result-rows", "No mail is waiting")
+    show_state(page, "Held")
+    page.wait_text(f"#result-rows [data-id='{message}']", "held")
     page.follow("Status")
     page.wait_text("#tiles", "Waiting0nothing waitsHeld1")
     page.wait_text("#events", f"1 message held: {message}by an operator at 127.0.0.1, on node-3")
@@ -279,7 +288,7 @@ def test_delete_asks_first(page: Page, rig: PageCluster) -> None:
     name = deferred(rig)
     page.look(*DESKTOP, dark=True)
     page.follow("Mail")
-    page.click(f"#waiting-rows [data-id='{found(rig, name)['id']}'] .to")
+    page.click(f"#result-rows [data-id='{found(rig, name)['id']}'] .to")
     page.click("#message-actions button", "Delete")
     page.wait_text("#change[open]", "cannot be undone")
     assert page.run("document.activeElement.textContent") == "Cancel"
@@ -321,7 +330,7 @@ def test_a_message_is_found_and_held_by_keyboard(page: Page, rig: PageCluster) -
     page.run("document.getElementById('search-text').focus()")
     tab_to("matches('#result-rows input')")
     page.press(" ", code=32, text=" ")
-    assert page.shown("[data-release]") == ["Release 1 message…"]
+    assert page.shown("#mail-actions button") == ["Release 1…", "Delete 1…"]
     page.follow("Status")
     tab_to("matches('#chart-legend input')")
     tab_to("name === 'period'")
@@ -373,13 +382,15 @@ def test_a_view_has_a_url_and_only_the_shown_one_is_polled(page: Page, rig: Page
         assert page.run("location.hash") == f"#{url}"
         in_three_looks(page, pictures / f"view-{url.replace('/', '-')}")
     assert page.count("#no-document:not([hidden])") == 1
+    show_state(page, "Waiting")
+    page.wait_text("#search-status", "1 message")
     first = len(page.requested)
     until_blocking(lambda: asked().count("/v1/queue") >= 5, "the other views would have polled by now")
     assert set(asked()) == {"/v1/queue", "/v1/events"}
     search(page, "bert@example.org")
-    assert page.run("location.hash") == "#mail?q=bert@example.org"
+    assert page.run("location.hash") == "#mail?q=bert@example.org&state=waiting"
     page.run("history.back()")
-    page.wait("document.getElementById('waiting').checkVisibility()")
+    page.wait_text("#search-status", "1 message")
     assert page.value("#search-text") == ""
     page.open(f"{url_of(rig.nodes[0])}#mail?state=%22&within=x&q=%ff{quote(MARKUP)}")
     page.wait_text("#search-status", "You cannot search for a subject")
@@ -412,8 +423,8 @@ def test_markup_and_bidi_controls_of_strangers_stay_text(page: Page, rig: PageCl
     assert "\u202e" not in page.run("document.documentElement.outerHTML")
     page.press("Escape", code=27)
     rig.send(rig.nodes[1], "bert@example.org", sender=sender, name=name, rest=rest)
-    page.follow("Mail")
-    page.wait_text("#waiting-rows", "later")
+    show_state(page, "Waiting")
+    page.wait_text("#result-rows", "later")
     open_story(page, "evil.example")
     page.click("#message button", "Show its header")
     page.wait_text("#message-header", "Subject")
@@ -604,8 +615,8 @@ def test_the_headline_shows_kept_mail_and_releases_it(page: Page, rig: PageClust
     rig.send(rig.nodes[2], "dora@example.net")
     page.wait_text("#verdict.warn", "1 message failed, and no sender could be told")
     assert "send_as" in page.text("#troubles .remedy")
-    page.follow("Mail")
-    page.wait_text("#held-rows .pill", "kept")
+    show_state(page, "Held")
+    page.wait_text("#result-rows .pill", "kept")
     page.follow("Status")
     rig.relay.rule = replying()
     use_remedy(page, "Release")
@@ -662,8 +673,8 @@ def test_the_trouble_about_returned_mail_links_to_the_returned_mail(page: Page, 
 def test_the_headline_shows_a_poison_message(page: Page, rig: PageCluster, pictures: Path) -> None:
     rig.send(rig.nodes[1], "dora@example.net", rest=POISON)
     page.wait_text("#verdict.warn", "1 message is held as poison")
-    page.follow("Mail")
-    page.wait_text("#held-rows .pill", "poison")
+    show_state(page, "Held")
+    page.wait_text("#result-rows .pill", "poison")
     page.follow("Status")
     in_three_looks(page, pictures / "poison", whole=False)
     use_remedy(page, "Release")
@@ -943,19 +954,21 @@ def test_a_helpdesk_finds_releases_and_blocks_and_the_record_names_it(
             again.wait_text(f"#result-rows [data-id='{invoice}']", "Your invoice")
 
         desk.click("#found a", "Clear")
-        desk.wait_text("#held-rows", "News 4")
+        show_state(desk, "Held")
+        desk.wait_text("#result-rows", "News 4")
         assert desk.count(f"[data-id='{on_hold}']") == 1
         assert desk.count(f"[data-id='{on_hold}'] input") == 0, "only an operator may release it"
         chosen = [held[1], held[2], held[4]]
-        for message in chosen[:2]:
-            desk.click(f"#held-rows [data-id='{message}'] input")
-        team.ask(second, "/v1/queue/delete", {"ids": [held[0]]})  # each row moves up
+        team.ask(second, "/v1/queue/delete", {"ids": [held[0]]})
         desk.wait(f"!document.querySelector(`[data-id='{held[0]}']`)")
-        desk.click(f"#held-rows [data-id='{chosen[2]}'] input")
+        for message in chosen[:2]:
+            desk.click(f"#result-rows [data-id='{message}'] input")
         late = from_stranger(team, "quarantine@example.org", "late@shop.example", "Late")
-        desk.wait_text("#held-rows", "Late")
+        desk.run("loadMailList()")  # each row moves down; with a selection, the list does not renew itself
+        desk.wait_text("#result-rows", "Late")
+        desk.click(f"#result-rows [data-id='{chosen[2]}'] input")
         in_three_looks(desk, pictures / "quarantine")
-        desk.click("#held [data-release]", "Release 3 messages")
+        desk.click("#mail-actions button", "Release 3")
         in_three_looks(desk, pictures / "release", whole=False)
         confirm(desk)
         left = [held[3], on_hold, late]
@@ -963,7 +976,7 @@ def test_a_helpdesk_finds_releases_and_blocks_and_the_record_names_it(
         arrived = b"".join(mail.content for mail in team.store.received).decode(errors="replace")
         assert sorted(re.findall(r"News (\d)", arrived)) == ["1", "2", "4"]
 
-        desk.click(f"#held-rows [data-id='{late}'] button")
+        desk.click(f"#result-rows [data-id='{late}'] button")
         desk.wait_text("#message-actions", "Release")
         assert desk.shown("#message button") == ["✕", "Block…", "Release"]
         for choice, listed in ((0, "late@shop.example is in the list block:from."), (2, "b-0f3@bounces.example is")):
@@ -997,7 +1010,7 @@ def test_a_helpdesk_finds_releases_and_blocks_and_the_record_names_it(
             assert "Deleted from the list block: b-0f3@bounces.example" in lifted
             assert "Added to the list block: b-0f3@bounces.example" in envelope
             assert "Added to the list block:from: late@shop.example" in author
-            assert f"3 messages released: {', '.join(chosen)}" in released
+            assert f"3 messages released: {', '.join(reversed(chosen))}" in released
 
 
 def test_four_troubles_and_the_figures_fit_a_laptop_and_their_advice_unfolds(
@@ -1117,13 +1130,13 @@ def test_a_hostile_author_subject_and_key_stay_bounded_text(page: Page, team: Pa
         assert page.count("body img, body script, bdi b, [onerror]") == 0
         in_three_looks(page, pictures / picture, whole=False)
 
-    page.follow("Mail")
-    page.wait("document.querySelectorAll('#waiting-rows [data-id]').length === 4")
-    row = page.shown("#waiting-rows tr")[0]
+    show_state(page, "Waiting")
+    page.wait_text("#search-status", "4 messages")
+    row = page.shown("#result-rows tr")[-1]
     assert "&lt'@www" in row
     assert f"key {MARKUP}\\u{{1b}}[2J" in row
-    assert page.text("#waiting-rows .subject").startswith(MARKUP)
-    check("#waiting-rows tr", "hostile-queue")
+    assert page.shown("#result-rows .subject")[-1].startswith(MARKUP)
+    check("#result-rows tr", "hostile-queue")
     search(page, "hostile.example")
     page.wait_text("#search-status", "4 results")
     check("#result-rows tr", "hostile-results")
