@@ -528,7 +528,7 @@ class QueueHandlers(Handlers):
                 async for part, _ in self._select(wanted, min(listed) - 1, max(listed) + 1):
                     numbers += filter(listed.__contains__, part)
         view = QueueChangeView(action, 0, unknown, matched=len(numbers))
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(ALL_NODES_S):
             if op == commands.RELEASE:
                 skipped: Counter[str] = Counter()
                 numbers = await self._to_release(numbers, wanted, skipped)

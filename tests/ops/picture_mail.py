@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import smtplib
 import tempfile
+import time
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,7 @@ from .page_cluster import OPERATOR_TOKEN, PageCluster, replying, url_of
 
 IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
 WIDTH: Final = 1100
+PAUSE_S: Final = 1.7  # between messages, so that their times differ
 
 
 def take(directory: Path) -> None:
@@ -23,6 +25,7 @@ def take(directory: Path) -> None:
         retried = _send_mail(rig)
         page.look(WIDTH, 900)
         page.open(f"{url_of(rig.nodes[0])}#token={OPERATOR_TOKEN}")
+        page.wait_text("#token-role", "operate")
         page.follow("Mail")
         page.wait_text("#mail-states", "Held2")
         page.wait_text("#result-rows", "Re: Thursday")
@@ -41,6 +44,7 @@ def _send_mail(rig: PageCluster) -> str:
     """Make a little of each kind of mail. Return the id of a message that was deferred, retried and delivered."""
 
     def text(author: str, subject: str, more: bytes = b"") -> bytes:
+        time.sleep(PAUSE_S)
         return f"From: {author}\r\nSubject: {subject}\r\n".encode() + more + b"\r\nHello.\r\n"
 
     def wait(message: str, what: str) -> None:
@@ -50,6 +54,7 @@ def _send_mail(rig: PageCluster) -> str:
     rig.relay.rule = replying(dot="451 4.7.1 Greylisted, try again later")
     (retried,) = submit(rig, "ann@example.org", ["purchasing@example.net"], "Our offer for January")
     wait(retried, "deferred")
+    time.sleep(PAUSE_S)
     rig.relay.rule = replying(dot="250 2.0.0 Queued as 4F1A")
     rig.ask(rig.nodes[0], "/v1/queue/flush", {"ids": [retried]})
     wait(retried, "done")

@@ -302,8 +302,8 @@ def test_the_url_of_a_story_opens_it_in_a_new_page(page: Page, rig: PageCluster)
         receive(rig, "eve@url.example", "nobody@example.org", b"\r\n")
     until_blocking(lambda: len(rig.ask(rig.nodes[0], "/v1/search?q=url.example")["results"]) == 2)
     visit(page, rig, "mail?q=url.example")
-    for row, shown in ((1, "no such mailbox"), (2, "Pass me on")):
-        page.click(f"#result-rows tr:nth-child({row}) button")
+    for row, shown in ((":not([data-id])", "no such user"), ("[data-id]", "Pass me on")):
+        page.click(f"#result-rows tr{row} button")
         page.wait_text("#message[open]", shown)
         url, link = page.run("[location.href, document.getElementById('message-link').href]")
         assert url == link.replace("?", "?q=url.example&")

@@ -28,7 +28,7 @@ function openStory(key, result = null) {
 }
 // The event fires late: by then, the URL may name another view, or another story may be open.
 $("message").addEventListener("close", () => {
-  if ($("message").open || shownPanel !== "mail") return;
+  if ($("message").open || shownPanel !== "mail" || new URLSearchParams(location.hash.split("?")[1]).get("id") !== story.key) return;
   history.replaceState(null, "", mailUrl(mailList.asked));
   if (document.activeElement !== document.body && !$("message").contains(document.activeElement)) return;
   const row = [...$("result-rows").rows].find((one) => one.dataset.id === story.key);
@@ -92,7 +92,7 @@ function drawStory() {
     ]),
     el("h3", {}, "Its story"),
     el("ol", { class: "steps" }, ...result.steps.map((step) => el("li", { "data-tone": STEP_TONES[stepName(step)] },
-      el("span", { class: "soft" }, step.time ? shortMoment(step.time) : ""), el("b", { class: STEP_TONES[stepName(step)] }, stepName(step)),
+      el("span", { class: "soft" }, step.time ? shortMoment(step.time) : ""), el("b", { class: STEP_TONES[stepName(step)] }, RECORDED_STEPS[step.what] ?? stepName(step)),
       el("span", {}, step.node ? el("span", { class: "node" }, `${step.node}: `) : null, ...stepText(step))))),
     el("div", {}, ...storedParts()),
   ]);
