@@ -112,7 +112,8 @@ function authorOfStep(step) {
   if (!step.index || !(step.what in RECORDED_STEPS)) return null;
   const saysSo = new RegExp(`^\\d+ messages? ${RECORDED_STEPS[step.what]}\\b`);
   const found = story.changes.filter((change) => saysSo.test(change.text) && Math.abs(change.time - step.time) < RECORDED_WITHIN_S);
-  return new Set(found.map((change) => change.author)).size === 1 ? found[0].author : null;
+  const authors = found.map((change) => (change.sudo_user ? `${change.author}, sudo by ${change.sudo_user}` : change.author));
+  return new Set(authors).size === 1 ? authors[0] : null;
 }
 function storedParts() {
   const { result, headers, source } = story, mayRead = may("operate") && isQueued(result);
