@@ -332,6 +332,7 @@ def test_a_message_is_found_and_held_by_keyboard(page: Page, rig: PageCluster) -
     page.press(" ", code=32, text=" ")
     assert page.shown("#mail-actions button") == ["Release 1…", "Delete 1…"]
     page.follow("Status")
+    page.wait("document.querySelector('#chart-legend input') !== null")
     tab_to("matches('#chart-legend input')")
     tab_to("name === 'period'")
     page.press("ArrowRight", code=39)
