@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from smtpraft.spool import commands, queue
 from smtpraft.spool.types import MessageId
-from tests.rig.parts.spool import AppliedSpool
+from tests.rig.parts.spool import ENVELOPE, AppliedSpool
 
-from .test_kept import fail, keep, operate
-from .test_quarantine import HELD
+from .keeping import fail, keep, operate
+
+HELD = replace(ENVELOPE, held="quarantined by a rule")
 
 
 @pytest.fixture(autouse=True)

@@ -27,13 +27,13 @@ from smtpraft.spool.types import (
     delivered,
     expired,
     failed,
-    message_id,
     number_of,
 )
 from tests.rig import long_forms
 from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, TWO, A, AppliedSpool, B, Single, outcomes_command, recounted
 
-NOTICE = b"Subject: told\r\n\r\n"
+from .keeping import NOTICE, fail, keep, operate
+
 THREE = Envelope("alice@example.org", ("bob@example.net", "carol@example.net", "dan@example.net"))
 
 
@@ -43,28 +43,8 @@ def at_the_newest_level_without_a_cache(bench: AppliedSpool, monkeypatch: pytest
     bench.raise_level()
 
 
-def fail(bench: AppliedSpool, message: MessageId, ordinal: int = 0, *, is_own: bool = True) -> MessageId:
-    """Let a recipient fail, and return the id of the notification if there can be one."""
-    info = bench.there(message)
-    results = (failed(info.recipients[ordinal], "550 no sender" if info.is_bounce else "554 not as that"),)
-    outcome = Outcome(message, info.epoch, results, NOTICE if info.sender else b"", is_own=is_own)
-    assert bench.report(outcome, node=info.owner) == (True,)
-    bench.machine.verify()
-    return message_id(len(bench.journal.items), 1)
-
-
 def deliver(bench: AppliedSpool, message: MessageId, ordinal: int = 0) -> None:
     assert bench.outcome(message, delivered(bench.there(message).recipients[ordinal]))
-
-
-def keep(bench: AppliedSpool, body: bytes = b"x", node: str = A) -> MessageId:
-    message = bench.accept(body=body, node=node)
-    fail(bench, fail(bench, message))
-    return message
-
-
-def operate(bench: AppliedSpool, op: int, *messages: MessageId) -> int:
-    return bench.do(commands.encode_operator(op, list(map(number_of, messages))))[0]
 
 
 def held_as(bench: AppliedSpool) -> dict[MessageId, str | None]:
