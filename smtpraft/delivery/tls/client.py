@@ -27,6 +27,7 @@ from smtpraft.protocols.tls.groups import restrict
 from smtpraft.protocols.tls.layer import OLD_CIPHERS, shared_buffer
 from smtpraft.protocols.tls.threads import HANDSHAKE_THREADS, HandshakeThreads
 from smtpraft.runtime.cache import put_bounded
+from smtpraft.runtime.keyfiles.pem import VERIFY_FLAGS
 from smtpraft.runtime.turns import LoopBudget
 
 log = logging.getLogger(__name__)
@@ -181,8 +182,7 @@ def has_trusted_roots() -> bool:
 def _bare_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False  # we check names ourselves, because several may be acceptable
-    # Set explicitly, because the defaults differ: Python 3.13 rejects certificates that 3.11 accepts.
-    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST
+    context.verify_flags = VERIFY_FLAGS
     context.options |= ssl.OP_NO_RENEGOTIATION
     return context
 

@@ -7,6 +7,7 @@ and drop the authority's reasons.
 from __future__ import annotations
 
 import itertools
+import ssl
 import time
 from collections.abc import Callable
 from functools import cached_property, partial
@@ -18,10 +19,12 @@ from acme import client, errors, messages
 from josepy.interfaces import JSONDeSerializable
 from josepy.jwa import ES256
 from josepy.jwk import JWK
+from requests.adapters import HTTPAdapter
 
 from smtpraft._version import __version__
 from smtpraft.node.acme.messages import ORDER_S
 from smtpraft.node.acme.responses import problem_of, retry_after_s
+from smtpraft.runtime.keyfiles.pem import VERIFY_FLAGS
 
 REQUEST_S: Final = 45  # step-ca validates before it answers, and waits 30 s for a port behind a firewall
 PATIENCE_S: Final = ORDER_S - 2 * REQUEST_S  # no wait ends later, so the child reports before the node kills it
@@ -50,6 +53,22 @@ class ErrorResponse(Exception):
         )
 
 
+class _VerifyingAdapter(HTTPAdapter):
+    """Verifies servers with `VERIFY_FLAGS`. requests loads the roots into the context."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._context.minimum_version = max(self._context.minimum_version, ssl.TLSVersion.TLSv1_2)
+        self._context.hostname_checks_common_name = False  # as in the context that requests would make
+        self._context.verify_flags = VERIFY_FLAGS
+
+    def build_connection_pool_key_attributes(self, *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+        """Give each pool of connections our context, also one that leads through a proxy."""
+        host, pool = super().build_connection_pool_key_attributes(*args, **kwargs)
+        return host, {**pool, "ssl_context": self._context}
+
+
 class Authority(client.ClientNetwork):
     """The library's HTTP client. It repeats a request that meets a bad nonce (RFC 8555 §6.5) or a busy server (§6.6).
 
@@ -61,6 +80,7 @@ class Authority(client.ClientNetwork):
         super().__init__(key, alg=ES256, user_agent=f"smtpraft/{__version__}", timeout=REQUEST_S)
         if roots:
             self.verify_ssl = roots  # type: ignore[assignment]  # passed to requests, which takes a path
+        self.session.mount("https://", _VerifyingAdapter())
         self.session.hooks["response"].append(_raise_for_error)
         self._directory_url = directory_url
         self._deadline = time.monotonic() + PATIENCE_S

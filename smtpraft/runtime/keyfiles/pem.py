@@ -24,6 +24,13 @@ from smtpraft.runtime.keyfiles.blocks import (
 from smtpraft.runtime.keyfiles.der import fields_of
 from smtpraft.runtime.keyfiles.files import UnusableFile, as_utf8, read_file
 
+VERIFY_FLAGS: Final = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+"""How each of our TLS clients verifies a server's chain, in place of Python's default, which differs by version.
+
+Each trusted certificate may end a chain, also an intermediate one. VERIFY_X509_STRICT, the default from Python 3.13, is
+off: it refuses an authority without the extension keyUsage, as `openssl req -x509` makes it.
+"""
+
 _KEYS: Final = ("PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY", "DSA PRIVATE KEY")
 _CERTIFICATES: Final = (CERTIFICATE, "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 _COPY_AGAIN: Final = "is cut off or damaged; copy the files again"
@@ -176,10 +183,10 @@ def client_context(ca_file: str = "") -> ssl.SSLContext:
     Raises:
         UnusableFile: as `read_authorities`.
     """
-    if not ca_file:
-        return ssl.create_default_context()
-    with _authorities(ca_file) as path:
-        return ssl.create_default_context(cafile=path)
+    with _authorities(ca_file) if ca_file else contextlib.nullcontext() as path:
+        context = ssl.create_default_context(cafile=path)
+    context.verify_flags = VERIFY_FLAGS
+    return context
 
 
 @contextlib.contextmanager

@@ -1,0 +1,113 @@
+"""Each TLS client of ours takes the same CA files, also where Python's defaults are those of 3.13."""
+
+from __future__ import annotations
+
+import http.server
+import shlex
+import socket
+import ssl
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import requests
+import urllib3.connection
+
+from smtpraft.delivery.tls.client import trusting_context
+from smtpraft.node.acme.authority import Authority
+from smtpraft.runtime.keyfiles.pem import client_context
+from tests.rig.programs import needed
+
+pytestmark = pytest.mark.nodes  # it runs openssl
+
+_NEW: Final = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+_MADE: Final = {
+    "root": "",
+    "stranger": "",
+    "intermediate": "-CA root.pem -CAkey root.key",
+    "server": "-CA intermediate.pem -CAkey intermediate.key -addext subjectAltName=IP:127.0.0.1",
+}
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Certificates as plain `openssl req -x509` makes them: the authorities have no keyUsage."""
+    needed("openssl", "openssl")
+    folder = tmp_path_factory.mktemp("authority")
+    for name, options in _MADE.items():
+        command = f"{_NEW} -subj /CN={name} -keyout {name}.key -out {name}.pem {options}"
+        subprocess.run(shlex.split(command), cwd=folder, check=True, capture_output=True)
+    (folder / "chain.pem").write_text((folder / "server.pem").read_text() + (folder / "intermediate.pem").read_text())
+    return folder
+
+
+class _NoContent(http.server.BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_response(204)
+        self.end_headers()
+
+
+@pytest.fixture(scope="module")
+def port(files: Path) -> Iterator[int]:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files / "chain.pem", files / "server.key")
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), _NoContent) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server.server_port
+        server.shutdown()
+
+
+@pytest.fixture(autouse=True)
+def strict_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
+    def strict(create: Callable[..., ssl.SSLContext]) -> Callable[..., ssl.SSLContext]:
+        def created(*arguments: Any, **options: Any) -> ssl.SSLContext:
+            context = create(*arguments, **options)
+            context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+            return context
+
+        return created
+
+    monkeypatch.setattr(ssl, "create_default_context", strict(ssl.create_default_context))
+    monkeypatch.setattr(urllib3.connection, "create_urllib3_context", strict(urllib3.connection.create_urllib3_context))
+    monkeypatch.setenv("no_proxy", "*")
+
+
+def connect(client: str, port: int, ca_file: Path, monkeypatch: pytest.MonkeyPatch, host: str = "127.0.0.1") -> None:
+    if client == "acme.ca_file":
+        authority = Authority("", str(ca_file))
+        with authority.session:
+            assert authority._send_request("GET", f"https://{host}:{port}/").status_code == 204
+        return
+    if client != "--cacert":
+        monkeypatch.setenv("SSL_CERT_FILE", str(ca_file))
+    context = trusting_context() if client == "delivery" else client_context(str(ca_file) * (client == "--cacert"))
+    with socket.create_connection(("127.0.0.1", port)) as plain:
+        context.wrap_socket(plain, server_hostname=host).close()
+
+
+CLIENTS: Final = ("--cacert", "command with SSL_CERT_FILE", "acme.ca_file", "delivery")
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+@pytest.mark.parametrize("trusted", ["root", "intermediate"])
+def test_a_home_made_authority_is_trusted(
+    files: Path, port: int, monkeypatch: pytest.MonkeyPatch, client: str, trusted: str
+) -> None:
+    connect(client, port, files / f"{trusted}.pem", monkeypatch)
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_another_authority_is_not_trusted(files: Path, port: int, monkeypatch: pytest.MonkeyPatch, client: str) -> None:
+    with pytest.raises((ssl.SSLCertVerificationError, requests.exceptions.SSLError), match="local issuer"):
+        connect(client, port, files / "stranger.pem", monkeypatch)
+
+
+@pytest.mark.parametrize("client", ["--cacert", "acme.ca_file"])
+def test_the_name_is_checked(files: Path, port: int, monkeypatch: pytest.MonkeyPatch, client: str) -> None:
+    """Delivery checks names itself."""
+    with pytest.raises((ssl.SSLCertVerificationError, requests.exceptions.SSLError), match="ostname"):
+        connect(client, port, files / "root.pem", monkeypatch, "localhost")
