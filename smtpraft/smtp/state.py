@@ -6,9 +6,7 @@ import asyncio
 import enum
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Final, Protocol
-
-from aiosmtpd.smtp import Envelope, Session
+from typing import Any, Final, Protocol
 
 from smtpraft.policy.logins.bans import network_of
 from smtpraft.policy.recipients.lookup import ROLE_ADDRESSES
@@ -95,9 +93,16 @@ class Closeable(Protocol):
         """Release it."""
 
 
-class Client(Session):
-    """aiosmtpd's Session, extended with the client's address, rights and login."""
+class Client:
+    """The client of a session: its address, rights and login. What aiosmtpd's `Session` also has is named as there."""
 
+    peer: Any = None
+    """The address of the client's socket."""
+    host_name: str | None = None
+    """The name in HELO or EHLO; None before that command."""
+    extended_smtp = False
+    """True after EHLO."""
+    authenticated = False
     port = 0
     """The port of the listener; 0 if it has none."""
     candidates = 0
@@ -120,7 +125,7 @@ class Client(Session):
     """The name of the check that has just refused a command. The session clears it when it sends the refusal."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, address: IpAddress | None, rights: Rights) -> None:
-        super().__init__(loop)
+        self.loop = loop
         self.address = address
         self.client_host = address_literal(address)
         """`192.0.2.1` or `IPv6:2001:db8::1`."""
@@ -159,8 +164,8 @@ class Client(Session):
             self.filtering = None
 
 
-class Transaction(Envelope):
-    """aiosmtpd's Envelope, extended. `mail_from` is None before MAIL and "" for the null reverse-path."""
+class Transaction:
+    """The message that a client is sending. What aiosmtpd's `Envelope` also has is named as there."""
 
     authors: tuple[str, ...] = ()
     """The `From:` addresses for which a user's message may be signed. Set by `AuthorCheck`."""
@@ -239,7 +244,12 @@ class Transaction(Envelope):
     """True if `mail_from` has changed since the recipients were looked up."""
 
     def __init__(self) -> None:
-        super().__init__()
+        self.mail_from: str | None = None
+        """None before MAIL, and "" for the null reverse-path."""
+        self.mail_options: list[str] = []
+        self.smtp_utf8 = False
+        self.rcpt_tos: list[str] = []
+        self.rcpt_options: list[str] = []
         self.size_declared_bytes = 0
         self.returned = self.envelope_id = ""
         self.dsn: dict[str, tuple[str, str]] = {}

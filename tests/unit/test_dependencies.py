@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import threading
 
+import pytest
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 
@@ -33,3 +35,19 @@ def test_argon2_releases_the_interpreter_lock() -> None:
     finally:
         sys.setswitchinterval(interval_s)
     assert is_observed
+
+
+@pytest.mark.nodes  # it imports the whole node
+def test_a_node_needs_no_aiosmtpd_and_a_handler_finds_it_without_typing_bytestring() -> None:
+    """Python 3.17 removes that name, and aiosmtpd imports it."""
+    program = """
+import sys, typing
+for name in ("ByteString", "__getattr__"):
+    vars(typing).pop(name, None)
+import smtpraft.cli.version, smtpraft.node.daemon, smtpraft.policy.filters.catalog
+assert "aiosmtpd" not in sys.modules
+from smtpraft.policy.filters.handlers import load_handler
+load_handler("aiosmtpd.handlers:Sink", [])
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr

@@ -18,9 +18,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final, NoReturn
 
-from aiosmtpd.smtp import MISSING, Envelope
-
 from smtpraft.config import SmtpSettings, parse_handler
+from smtpraft.policy.filters.aiosmtpd_names import MISSING, Envelope
 from smtpraft.policy.filters.interface import (
     PASSED,
     ClientFacts,

@@ -10,9 +10,8 @@ import socket
 from types import SimpleNamespace
 from typing import Any
 
-from aiosmtpd.smtp import SMTP, Envelope, Session
-
 from smtpraft.config import SmtpSettings
+from smtpraft.policy.filters.aiosmtpd_names import SMTP, Envelope, Session
 from smtpraft.policy.filters.interface import ClientFacts
 
 
