@@ -5,7 +5,7 @@
 # SMTPRAFT_REQUIRE_EXTENSIONS=1  a missing compiler is an error, not a fallback to pure Python
 
 IS_RECENT := -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
-PYTHON ?= $(shell for name in python3.11 python3 python3.13 python3.12 python3.14; do \
+PYTHON ?= $(shell for name in python3.11 python3 python3.13 python3.12 python3.14 python3.15; do \
 	$$name $(IS_RECENT) && command -v $$name && exit; done; echo python3)
 TESTS ?=
 ARGS ?=

@@ -42,7 +42,7 @@ from release.parts import EXTENSIONS, FORMATS, SHARED, compiled_modules
 ROOT: Final = Path(__file__).resolve().parents[1]
 DIST: Final = ROOT / "dist"
 LOCK: Final = ROOT / "release" / "requirements.txt"
-WANTED: Final = ("3.11", "3.12", "3.13", "3.14")
+WANTED: Final = ("3.11", "3.12", "3.13", "3.14", "3.15")
 DEBIAN_PYTHONS: Final = {"12": "3.11", "13": "3.13"}
 """The Python of each release of Debian."""
 ABI3_SINCE: Final = (3, 12)
