@@ -103,7 +103,7 @@ jobs:
         run: |
           python3 -m venv /opt/uv
           /opt/uv/bin/pip install uv
-          /opt/uv/bin/uv python install --install-dir /opt/pythons 3.12 3.13 3.14
+          /opt/uv/bin/uv python install --install-dir /opt/pythons 3.12 3.13 3.14 3.15
           echo SMTPRAFT_PYTHONS=/usr/bin/python3 /opt/pythons/*/bin/python3 >> "$GITHUB_ENV"
       - run: make release
       - uses: actions/upload-artifact@v6
