@@ -18,14 +18,15 @@ def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | N
     """Print the records that name `node` or its addresses. `config` has the service's settings too.
 
     With `keys`, the DKIM records by DNS name, the domains are new: print all their records.
+
+    A domain's SPF record is never printed. It lists all nodes, so it would have to be edited after each `join`.
     """
     records = planned_records(config, [MailHost(node.hostname, (node.id,), node.public)], keys or {})
     if not records:
         return
-    spf = []
+    spf = [record for record in records if record.name != node.hostname and _is_spf(record)]
+    records = [record for record in records if record not in spf]
     if keys is None:
-        of_domains = [record for record in records if record.type == "TXT" and record.name != node.hostname]
-        spf = [record.name for record in of_domains if any(value.startswith(VERSION) for value in record.values)]
         records = [record for record in records if record.type != "TXT" or record.name == node.hostname]
         head = "Add these DNS records, if they are not there yet. `smtpraft dns` checks them."
     else:
@@ -36,7 +37,9 @@ def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | N
     print(escape_lines(f"{head}\n\n{zone_text(records)}"))
     if spf:
         terms = with_addresses(VERSION, node.public).removeprefix(VERSION).strip()
-        print(f"Add {terms} to the SPF record of {spf[0] if len(spf) == 1 else 'each domain'}.")
+        domain = spf[0].name if len(spf) == 1 else "each domain"
+        print(f"The SPF record of {domain} must allow all nodes; this node is {terms}.")
+        print("Publish that record once, when the last node runs: `smtpraft dns` then prints it.")
     if keys is None and any(record.type == "MX" for record in records):
         print(f"If you publish an MTA-STS policy, add {node.hostname} to it before you add the MX record.")
     if any(record.type == "PTR" for record in records):
@@ -44,6 +47,10 @@ def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | N
     if config.acme.enabled:
         print("The node gets its certificate by itself, within a minute of DNS having these records.")
     print()
+
+
+def _is_spf(record: DnsRecord) -> bool:
+    return record.type == "TXT" and any(value.startswith(VERSION) for value in record.values)
 
 
 def zone_text(records: Sequence[DnsRecord]) -> str:

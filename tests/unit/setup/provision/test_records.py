@@ -1,0 +1,25 @@
+"""The DNS records that `init` and `join` print."""
+
+from __future__ import annotations
+
+import pytest
+
+from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
+from smtpraft.setup.provision.plan import PlannedNode
+from smtpraft.setup.provision.records import print_records
+
+
+@pytest.mark.parametrize("keys", [{}, None], ids=["init", "join"])
+def test_the_spf_record_of_a_domain_is_left_to_one_later_command(
+    capsys: pytest.CaptureFixture[str], keys: dict[str, str] | None
+) -> None:
+    smtp = SmtpSettings(listen=["0.0.0.0:25"], hostname="mx1.example.org", local_domains=["example.org"])
+    routes = [RouteSettings("example.org", "lmtp://10.0.0.9:24"), RouteSettings("*", "mx:")]
+    config = Config(smtp=smtp, delivery=DeliverySettings(routes))
+    print_records(config, PlannedNode("mx1", "mx1.example.org", ("203.0.113.1", "2001:db8::1")), keys)
+    printed = capsys.readouterr().out
+    assert [line for line in printed.splitlines() if "v=spf1" in line] == ['mx1.example.org. IN TXT "v=spf1 a -all"']
+    assert "example.org. IN MX 10 mx1.example.org." in printed
+    assert "this node is ip4:203.0.113.1 ip6:2001:db8::1." in printed
+    assert "once, when the last node runs: `smtpraft dns`" in printed
+    assert ("_dmarc.example.org" in printed) == (keys is not None)
