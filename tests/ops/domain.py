@@ -303,8 +303,8 @@ def _trust(made: Machine, certificates: str) -> None:
 def zones_in(printed: str) -> dict[str, str]:
     """Return the zones of the internet, with the records and the reverse DNS that the commands have `printed`."""
     records = list(dict.fromkeys(re.findall(r"^\S+\. IN (?:TXT \(\n[^)]*\)|.*)$", printed, re.MULTILINE)))
-    for terms in re.findall(r"Add (.*) to the SPF record", printed):
-        records = [each if terms in each else each.replace(" ~all", f" {terms} ~all") for each in records]
+    if terms := dict.fromkeys(re.findall(r"must allow all nodes; this node is (.*)\.", printed)):
+        records.append(f'example.org. IN TXT "v=spf1 {" ".join(terms)} ~all"')
     records = [each for each in records if each.split()[0].endswith("example.org.")]
     pointers = {
         *re.findall(r"of ([\d.]+), set the reverse DNS \(PTR\) to (\S+)\.", printed),
