@@ -149,6 +149,8 @@ def _report(salvage: Salvage) -> dict[str, object]:
         "dropped": list(itertools.islice(dropped, IDS_MAX)),
         "uncompared": [each.directory for each in salvage.uncompared()],
         "unknown_from": message_id(max(last_index, committed) + 1),
+        "possibly_lost": salvage.may_lack_later_entries(),
+        "lost_logs": salvage.lost_logs(),
     }
 
 
@@ -180,12 +182,7 @@ def _show(report: dict[str, object], style: str) -> None:
     if lost := report["lost"]:
         assert isinstance(lost, list)
         lines.append(f"LOST: acknowledged messages with ids from {lost[0]} to {lost[1]}: no intact copy is left.")
-    lines.append(
-        f"POSSIBLY LOST: acknowledged messages with ids from {report['unknown_from']} on. Only "
-        "nodes that are gone had them; the logs of clients and of these nodes may name some."
-    )
-    if doubtful := report["unconfirmed_from"]:
-        lines.append(f"POSSIBLY LOST: also from {doubtful} on, if a later leader replaced what is kept from there.")
+    lines += _later_mail(report)
     lines += _listed("kept, though perhaps never acknowledged (a client may send them again)", report["unconfirmed"])
     lines += _listed(
         "not kept: another leader replaced them, so most likely no client received a 250", report["dropped"]
@@ -195,6 +192,24 @@ def _show(report: dict[str, object], style: str) -> None:
         report["uncompared"],
     )
     print("\n".join(lines))
+
+
+def _later_mail(report: dict[str, object]) -> Iterator[str]:
+    """Yield what is known about acknowledged mail beyond the end of the surviving logs."""
+    first, lost_logs = report["unknown_from"], report["lost_logs"]
+    if not report["possibly_lost"]:
+        yield (
+            f"A majority's Raft logs are intact, so no message was acknowledged from id {first} on, "
+            "unless these directories are old copies."
+        )
+        return
+    if isinstance(lost_logs, list):
+        why = f"Only the Raft logs of {', '.join(lost_logs)} had them, and those are missing or damaged"
+    else:
+        why = "The list of voters is lost; there are no such messages if more than half of the Raft logs are intact"
+    yield f"POSSIBLY LOST: acknowledged messages with ids from {first} on. {why}. The clients' logs may name some."
+    if doubtful := report["unconfirmed_from"]:
+        yield f"POSSIBLY LOST: also from {doubtful} on, if a later leader replaced what is kept from there."
 
 
 def _listed(text: str, ids: object) -> list[str]:

@@ -14,7 +14,7 @@ All this presumes one history. Directories that contradict each other are refuse
 A state that its node has set aside counts too. Of a state that is damaged, or that needs entries which are gone, the
 machine saves what is intact in any survivor, and names the rest.
 
-It cannot be known which acknowledged messages only the lost nodes had.
+It cannot be known which acknowledged messages only the lost logs had. If a majority's logs are intact, there are none.
 
 For the mail queue, databases without a log give accounts, keys, settings, and the mail that a node had copied from its
 log; the other waiting messages are listed with sender and recipients. Damaged databases give the intact rows of the
@@ -272,6 +272,21 @@ class Salvage:
             if copy not in used and not any(are_seen_to_agree(history, self._histories[each]) for each in used)
         ]
 
+    def lost_logs(self) -> list[NodeId] | None:
+        """Return the voters without an intact log, or None if the list of voters is lost. Raises as `base`."""
+        if not _applier_of(self._saved).members.founded or self.gaps:  # a gap may have changed the members
+            return None
+        intact = {each.found.node_id for each in self._with_intact_log()}
+        return [node for node in self.base().voters if node not in intact]
+
+    def may_lack_later_entries(self) -> bool:
+        """True if the lost logs may have had committed entries that no survivor has. Raises as `base`.
+
+        A committed entry is in the logs of a majority, and any two majorities share a node.
+        """
+        lost = self.lost_logs()
+        return lost is None or 2 * len(lost) >= len(self.base().voters)
+
     def _used(self) -> list[tuple[_Copy, range]]:
         assert self._saved is not None  # which fills `_pieces`
         return self._pieces
@@ -355,10 +370,13 @@ class Salvage:
 
     def _able_to_start(self) -> set[str]:
         """Return the nodes that would vote if they were started, and that have a state or would get one."""
-        sound = [each for each in self._copies if each.found.last_index and not each.found.damage]
-        sound = [each for each in sound if each.found.directory not in self._barred]
+        sound = self._with_intact_log()
         reach = max((each.found.commit_index for each in sound if each.is_whole), default=-1)
         return {each.found.node_id for each in sound if each.entries.prev_index <= reach}
+
+    def _with_intact_log(self) -> list[_Copy]:
+        intact = [each for each in self._copies if each.found.last_index and not each.found.damage]
+        return [each for each in intact if each.found.directory not in self._barred]
 
     # ---- inspecting -------------------------------------------------------------------------------------------------
 

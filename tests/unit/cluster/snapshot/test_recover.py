@@ -315,6 +315,44 @@ def test_the_only_voter_is_saved_although_it_is_a_majority(tmp_path: Path) -> No
     assert recovered(tmp_path, node_directory(tmp_path, "n1", [(1, alone), *LIFE[1:]], 7)) == (BODIES, True, [])
 
 
+def dry_run(tmp_path: Path, capsys: pytest.CaptureFixture[str], *directories: str) -> str:
+    assert main(["recover", *directories, "--save", str(tmp_path / "file")]) == 1
+    return capsys.readouterr().out
+
+
+def test_nothing_is_possibly_lost_if_a_majority_has_its_logs(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    directories = majority(tmp_path)
+    for directory in directories:
+        SpoolDamaged(f"{directory}/spool/queue.db", "an operator asked for it").put_aside()
+    said = dry_run(tmp_path, capsys, *directories)
+    assert "LOST" not in said
+    assert f"no message was acknowledged from id {message_id(8)} on" in said
+
+
+def test_nothing_is_possibly_lost_if_the_only_voter_has_its_log(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    alone = encode_found([Member(VOTERS[0], 1 << 40, "127.0.0.1", 5000)])
+    assert "LOST" not in dry_run(tmp_path, capsys, node_directory(tmp_path, "n1", [(1, alone), *LIFE[1:]], 6))
+
+
+def test_a_directory_without_its_log_is_no_witness(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """All five directories are given, and the three lost logs may have had later mail."""
+    directories = [node_directory(tmp_path, node, LIFE, 7, applied=7, compacted=5) for node in VOTERS]
+    for directory in directories[2:]:
+        delete(directory, "wal")
+    said = dry_run(tmp_path, capsys, *directories)
+    assert f"POSSIBLY LOST: acknowledged messages with ids from {message_id(8)} on" in said
+    assert "Only the Raft logs of n3, n4, n5 had them" in said
+
+
+def test_without_the_list_of_voters_no_logs_are_a_majority(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    said = dry_run(tmp_path, capsys, node_directory(tmp_path, "n1", LIFE, 7, compacted=5))
+    assert re.search("POSSIBLY LOST: .* The list of voters is lost", said)
+
+
 @pytest.mark.parametrize("text", [b"her password", b"b@example.org"])
 def test_a_damaged_row_comes_from_a_database_that_is_behind(tmp_path: Path, text: bytes) -> None:
     entries = [
