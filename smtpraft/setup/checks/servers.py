@@ -1,7 +1,8 @@
 """Tries each server that this node sends to: mail stores, relays, programs, and another domain's servers.
 
 The sessions are those of delivery, with its TLS rules, logins and source address. They end before DATA. A program gets
-no request at all, because it would take any POST for mail.
+no request at all: it would take any POST for mail, and a sound program may answer any other method with 404. So its
+path and its login are judged by the answers that waiting mail has got.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import re
 import socket
 import tempfile
 import time
@@ -16,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.config import Config
@@ -45,7 +47,7 @@ from smtpraft.protocols.dns.resolver import Kind, Resolver
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.protocols.mail.oauth_advice import USE_OAUTH, asks_for_oauth
 from smtpraft.protocols.mail.routemark import LEADS_BACK
-from smtpraft.setup.checks.envelopes import KnownAddresses, TrialEnvelope, envelopes, judged, own_sender
+from smtpraft.setup.checks.envelopes import KnownAddresses, Purpose, TrialEnvelope, envelopes, judged, own_sender
 from smtpraft.setup.checks.ports import TIMEOUTS
 from smtpraft.setup.checks.unit import ServiceUnit
 
@@ -53,6 +55,25 @@ HOSTS_TRIED_MAX: Final = 3  # of another domain, with one address of each family
 SMTPS_PORT: Final = 465
 
 _MEND_LOOP: Final = "correct delivery.routes, or the DNS record or proxy that leads here"
+_WRONG_URL_OR_LOGIN: Final = re.compile(r"the program answered HTTP (3\d\d|40[1345])\b")
+
+
+class DeferredRecipient(NamedTuple):
+    """A recipient of queued mail, with the reply to the last attempt."""
+
+    address: str
+    sender: str
+    reply: str
+
+
+def deferred_recipients(page: Mapping[str, Any]) -> list[DeferredRecipient]:
+    """Return those in an answer of `GET /v1/queue`."""
+    return [
+        DeferredRecipient(recipient["address"], message["sender"], recipient["last_reply"] or "")
+        for message in page.get("messages", ())
+        for recipient in message["recipients"]
+        if recipient["state"] == "deferred"
+    ]
 
 
 async def route_findings(
@@ -62,6 +83,7 @@ async def route_findings(
     unit: ServiceUnit | None = None,
     passwords: Mapping[str, bytes] | None = None,
     cluster_id: bytes = b"",
+    deferred: Sequence[DeferredRecipient] = (),
 ) -> list[CheckFinding]:
     """Check each server and each Maildir that a route names. `to` is a domain or an address that must get mail.
 
@@ -74,10 +96,14 @@ async def route_findings(
         trials = (_try_server(config, tls, server, tried, people, mark) for server in destination.servers)
         return of_alternatives(await asyncio.gather(*trials))
 
-    destinations = Routes(config.delivery.routes, secrets=passwords).destinations
+    def replies_of(program: Destination) -> list[str]:
+        return [each.reply for each in deferred if routes.find(each.address, each.sender) == program]
+
+    routes = Routes(config.delivery.routes, secrets=passwords)
+    destinations = routes.destinations
     found = await asyncio.gather(
         *(check(*each) for each in envelopes(config, people, to, passwords).items()),
-        *(_try_program(tls, each) for each in destinations if each.transport is RouteKind.HTTP),
+        *(_try_program(tls, each, replies_of(each)) for each in destinations if each.transport is RouteKind.HTTP),
     )
     maildirs = [each for each in destinations if each.transport is RouteKind.MAILDIR]
     return [*(finding for findings in found for finding in findings), *(_maildir(each, unit) for each in maildirs)]
@@ -105,7 +131,8 @@ async def _try_server(
     servers = Servers(
         server, SourceAddresses(config.delivery.source_address), open_session=partial(open_session, route_mark=mark)
     )
-    about = f"{'the mail store' if server.transport is RouteKind.LMTP else 'the relay'} {server}"
+    is_relay = any(envelope.purpose in (Purpose.RELAYED, Purpose.INBOUND) for envelope in tried)
+    about = f"{'the relay' if is_relay else 'the mail store'} {server}"
     if server.login is not None and server.login.oauth is not None and server.login.oauth.has_refresh_token:
         return [unknown(f"{about} was not tried: only a node may use its refresh token; send a message to try it")]
     if server.login is not None and server.login.secret and not server.login.password:
@@ -139,7 +166,8 @@ async def _try_server(
     return found
 
 
-async def _try_program(tls: TlsClient, program: Destination) -> list[CheckFinding]:
+async def _try_program(tls: TlsClient, program: Destination, replies: Sequence[str]) -> list[CheckFinding]:
+    """`replies` are those that the waiting mail of `program` got last."""
     if program.login is not None and program.login.secret and not program.login.password:
         program = replace(program, login=None)  # only root may read the password, and no request would carry it
     servers = Servers(program, open_session=ProgramConnector(program))
@@ -149,8 +177,16 @@ async def _try_program(tls: TlsClient, program: Destination) -> list[CheckFindin
         remedy = _program_remedy(program, error.answer)
         return [critical(f"the program {program} takes no mail: {error.answer.text}; {remedy}")]
     connection.quit()
+    if refusal := next(filter(_WRONG_URL_OR_LOGIN.search, replies), ""):
+        return [
+            warning(
+                f"the program {program} takes connections, but mail for it waits: {refusal}; correct the route's URL "
+                "or login (see `smtpraft help manual receiving`), and run `smtpraft queue flush`"
+            )
+        ]
     verified = "" if program.requirements.check is Check.NOTHING else ", and its certificate is verified"
-    return [ok(f"the program {program} takes connections{verified}; only a message can try its path and its login")]
+    untried = "its path and its login were not tried: send it a message, and see the answer with `smtpraft trace`"
+    return [ok(f"the program {program} takes connections{verified}; {untried}")]
 
 
 def _program_remedy(program: Destination, answer: RecipientResult) -> str:

@@ -12,8 +12,9 @@ import pytest
 
 from smtpraft.admin.troubles.findings import CheckFinding
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
+from smtpraft.delivery.http.answers import result_of
 from smtpraft.setup.checks.envelopes import LMTP_PROBES_MAX, KnownAddresses, envelopes, provider_findings
-from smtpraft.setup.checks.servers import route_findings
+from smtpraft.setup.checks.servers import DeferredRecipient, route_findings
 from tests.rig.certificates import Authority, context
 from tests.rig.servers.http_receiver import HttpReceiver
 from tests.rig.servers.smtp_server import DISCONNECT, OK, Rule, Sink
@@ -244,7 +245,7 @@ async def test_a_maildir_is_written_to_and_left_as_it_was(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("case", "level", "said"),
     [
-        ("plain", "OK", "takes connections; only a message"),
+        ("plain", "OK", "takes connections; its path and its login were not tried"),
         ("trusted", "OK", "its certificate is verified"),
         ("untrusted", "CRITICAL", "give that server a valid certificate"),
         ("no TLS", "CRITICAL", "write http:// if that port has none"),
@@ -268,3 +269,25 @@ async def test_a_program_gets_a_connection_and_no_request(
     assert (finding.level.name, program.requests) == (level, [])
     assert finding.text.startswith("the program http")
     assert said in finding.text
+
+
+@pytest.mark.parametrize(
+    ("recipient", "status", "level"),
+    [(ANN, 404, "WARNING"), (ANN, 301, "WARNING"), (ANN, 401, "WARNING"), (ANN, 500, "OK"), (CARL, 404, "OK")],
+)
+async def test_the_waiting_mail_of_a_program_shows_a_wrong_url_or_login(
+    recipient: str, status: int, level: str
+) -> None:
+    deferred = [DeferredRecipient(recipient, BOB, result_of(status).text)]
+    async with HttpReceiver() as program:
+        (finding,) = await route_findings(config_of(RouteSettings("example.org", program.url)), deferred=deferred)
+    assert (finding.level.name, program.requests) == (level, [])
+    assert (f"HTTP {status}" in finding.text) == (level == "WARNING")
+
+
+@pytest.mark.parametrize(
+    ("domain", "called"), [("example.org", "the mail store"), ("example.com", "the relay"), ("*", "the relay")]
+)
+async def test_the_smtp_server_of_a_local_domain_is_its_mail_store(domain: str, called: str) -> None:
+    said = await lines(Sink(refusing("connect", "554 5.3.2 closed")), lambda url: config_of(RouteSettings(domain, url)))
+    assert said.startswith(f"CRITICAL {called} smtp://")
