@@ -16,7 +16,7 @@ _ONE_DOMAIN: Final = (
 
 
 def list_destinations(client: ApiClient, arguments: Namespace) -> int:
-    """Print the destinations with the most waiting mail across the cluster, and the suspended ones."""
+    """Print the destinations with the most waiting mail across the cluster, the suspended ones, and the mail stores."""
     answer, _ = client.read("/v1/overview")
     found = answer.result()["destinations"]
     if arguments.write_out == "json":
@@ -29,11 +29,23 @@ def list_destinations(client: ApiClient, arguments: Namespace) -> int:
         at = time.strftime("%H:%M:%S", time.localtime(next_try)) if isinstance(next_try, int | float) else "-"
         why = str(one.get("suspended") or one.get("down") or "")
         rows.append((printable(str(one["name"])), one["waiting"], one["connections"], state, at, printable(why)))
-    if not rows:
+    if rows:
+        print_rows(("DESTINATION", "WAITING", "OPEN", "STATE", "NEXT TRY", "WHY"), rows, "table")
+    else:
         print("No mail is waiting.")
-        return Exit.OK
-    print_rows(("DESTINATION", "WAITING", "OPEN", "STATE", "NEXT TRY", "WHY"), rows, "table")
+    listed = {one["name"] for one in found}
+    if stores := [name for name in _mail_stores(client) if name not in listed]:
+        print(printable(f"Mail for local domains goes to {', '.join(stores)}"))
     return Exit.OK
+
+
+def _mail_stores(client: ApiClient) -> list[str]:
+    """Return the destinations of the local domains, or nothing if the node does not say."""
+    try:
+        domains = client.request("GET", "/v1/domains").result_or_empty().get("domains", ())
+    except CommandError:
+        return []
+    return sorted({domain["destination"] for domain in domains if ":" in domain["destination"]})  # "no route" is no URL
 
 
 def suspend(client: ApiClient, arguments: Namespace) -> int:

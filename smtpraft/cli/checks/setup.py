@@ -27,6 +27,7 @@ from smtpraft.cli.checks import members
 from smtpraft.cli.checks.settings import ConfigReview, review
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings.effective import passwords_of
+from smtpraft.control.program_routes import program_routes
 from smtpraft.node.dnscheck.certified import certificates_in
 from smtpraft.node.dnscheck.survey import DnsSurvey, survey
 from smtpraft.node.preflight import clock_problem, trust_warning
@@ -41,6 +42,7 @@ from smtpraft.setup.checks.unit import ServiceUnit
 
 LIMIT_S: Final = 45.0
 PEOPLE_MAX: Final = 1000  # one page of the admin API
+DEFERRED_MAX: Final = 1000  # likewise
 
 Findings = list[CheckFinding]
 
@@ -279,8 +281,9 @@ class _Checkup:
         unit = ServiceUnit.running(self._review.loaded.path)
         passwords = await asyncio.to_thread(passwords_of, self._config, self._api.client)
         cluster_id = bytes.fromhex((await self._ask("/v1/overview")).get("cluster", {}).get("id", ""))
+        people, deferred = await self._people(), await self._deferred()
         found, dane, no_trust = await asyncio.gather(
-            servers.route_findings(self._config, await self._people(), self._to or "", unit, passwords, cluster_id),
+            servers.route_findings(self._config, people, self._to or "", unit, passwords, cluster_id, deferred),
             servers.dane_findings(self._config),
             asyncio.to_thread(trust_warning, self._config.delivery),
         )
@@ -290,6 +293,14 @@ class _Checkup:
         else:
             domains = [key.domain for key in self._config.dkim.keys]
         return [*found, *dane, *provider_findings(self._config, domains), *([warning(no_trust)] if no_trust else [])]
+
+    async def _deferred(self) -> list[servers.DeferredRecipient]:
+        """Return the recipients of the oldest deferred mail, if a route leads to a program."""
+        if not program_routes(self._config.delivery.routes):
+            return []
+        api = _LocalApi(self._api.arguments)
+        page = await asyncio.to_thread(api.get, f"/v1/queue?state=deferred&limit={DEFERRED_MAX}")
+        return servers.deferred_recipients(page)
 
     async def _people(self) -> KnownAddresses:
         """Return the first users and aliases. A token that may not read them does not spoil the other checks."""

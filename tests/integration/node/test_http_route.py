@@ -104,6 +104,25 @@ async def test_the_commands_know_a_program(tmp_path: Path, capsys: pytest.Captur
         assert {request.fields["Authorization"] for request in program.requests} == {"Basic YXBwOnMzY3JldA=="}
 
 
+async def test_check_setup_repeats_the_404_that_waiting_mail_has_got(capsys: pytest.CaptureFixture[str]) -> None:
+    async with HttpReceiver() as program, loopback_machines(capsys) as machines:
+        await machines.init()
+        await machines.at(1, f'config add delivery.routes {{domain="example.org",to="{program.url}"}}')
+        idle = f"No mail is waiting.\nMail for local domains goes to {program.url}\n"
+        assert await machines.at(1, "queue destinations") == idle
+        program.answer_in_turn(404)
+        await machines.wait_takes_mail(1)
+
+        async def is_deferred() -> bool:
+            return "b@example.org" in await machines.at(1, "queue list --state deferred")
+
+        await until(is_deferred)
+        checked = await smtpraft("check", "setup", "--config", machines.file(1))
+        (line,) = (line for line in checked.stdout.splitlines() if "takes connections" in line)
+        assert line.startswith("WARNING")
+        assert "HTTP 404 Not Found" in " ".join(checked.stdout.split())
+
+
 async def test_the_next_owner_sends_the_same_key_and_bytes(tmp_path: Path) -> None:
     async def never(request: PostedRequest) -> bytes:
         await asyncio.Event().wait()
