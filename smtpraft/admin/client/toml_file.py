@@ -19,6 +19,7 @@ REREAD_CHARS_MAX: Final = 1024 * 1024  # each further mistake costs another pass
 _HINTED_CHARS_MAX: Final = 1000  # matching takes more than linear time
 _AT: Final = r" \(at (?:line (\d+), column \d+|end of document)\)$"  # this and the next are compiled only for an error
 _STATEMENT: Final = r"""\s*([\w."'-]+)\s*([=:]?)\s*(.*?)\s*$"""
+_LIST_HEADER: Final = r"\[\[\s*((?:\w+\.)?(\w+))\s*\]\]"
 _PART: Final = re.compile(r"""[A-Za-z0-9_-]++|"(?>[^"\\\n]|\\.)*+"?+|'[^'\n]*+'?+""")
 _TOKEN: Final = re.compile(
     r"""#[^\n]*+|"{3}(?>[^"\\]|\\[\s\S]?|"(?!""))*+"{0,5}|'{3}(?>[^']|'(?!''))*+'{0,5}|"""
@@ -138,8 +139,8 @@ def _stands_alone(line: str) -> bool:
 
 def _hint(error: str, line: str) -> str:
     """Return advice for a common TOML mistake, or "" if the error is not a known one."""
-    if "Cannot overwrite" in error or "Cannot declare" in error:
-        return f": {line.strip()!r} is there twice"
+    if any(words in error for words in ("Cannot overwrite", "Cannot declare", "Cannot mutate")):
+        return _hint_for_repeat(error, line.strip())
     if "Unescaped" in error:
         return ": put text with a backslash in single quotes, 'like\\.this'"
     if any(quote in line for quote in "\u201c\u201d\u201e\u2018\u2019"):
@@ -157,3 +158,21 @@ def _hint(error: str, line: str) -> str:
     if sign == "=" and not re.search(r"""["'\\[{#]""", value):
         return f': write text in quotes, as in {key} = "{value}"'
     return ""
+
+
+def _hint_for_repeat(error: str, line: str) -> str:
+    """Return advice for a line that defines a section or a setting again, as a pasted example does."""
+    if "Cannot mutate" in error and (header := re.match(_LIST_HEADER, line[:_HINTED_CHARS_MAX])):
+        name, key = header.groups()
+        place = ", above any route that matches the same mail" if key == "routes" else ""
+        setting = "smtp.rules" if name == "rules" else name
+        return (
+            f": the list is written as `{key} = [` above, so write this table there as one more item, "
+            f"`{{ key = value, … }},`{place}. For the cluster's document, this command does that: "
+            f"smtpraft config add {setting} --replace '{{ key = value, … }}'"
+        )
+    if "Cannot declare" in error:
+        return f": {line!r} is there twice: move the settings below this line into the first such section"
+    if line.startswith(("]", "}")):
+        return ": the setting that ends here is there twice: keep one of the two"
+    return f": {line!r} is there twice: keep one of the two"
