@@ -73,6 +73,7 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         **dict.fromkeys(("1. Start the first node", "2. Add the other two", "3. Admit your programs"), _RELAY),
         **dict.fromkeys(("4. Send a message", "5. Lose a machine"), _RELAY),
         "Send through your provider": _PROVIDER,
+        "OAuth": "fault/test_smart_host.py::test_all_mail_arrives_as_the_quota_is_renewed",
         "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
     },
     "in-front.md": {

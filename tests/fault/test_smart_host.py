@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import re
+import shlex
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,7 +35,8 @@ from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-(EXAMPLE,) = [block.text for block in manual.blocks("relay.md") if (block.section, block.language) == ("OAuth", "toml")]
+(_COMMANDS,) = manual.to_type("relay.md", "OAuth")
+STORE_SECRET, EXAMPLE = _COMMANDS.split("\n", 1)
 MAILBOX, FAR = "relay@example.org", "bob@far.example"
 QUOTA: Final = 20
 BOUNCE = "Undelivered Mail Returned to Sender"
@@ -57,15 +59,12 @@ class Relay:
         return result.stdout + result.stderr
 
     async def apply(self, route: str, store: str = "") -> None:
-        """Use `route`, with this provider in place of Microsoft. `store` gets the mail for the local domain."""
+        """Type the command `route`, with this provider in place of Microsoft. `store` gets the local domain's mail."""
         route = re.sub(r"https://login\S+/token", self.endpoint.url, route).replace("YOUR-APPLICATION-ID", CLIENT_ID)
         route = route.replace("smtp://smtp.office365.com:587", self.provider.url).replace("example.org", self.domain)
-        local = f'[[delivery.routes]]\ndomain = "{self.domain}"\nto = "{store}"\n' if store else ""
-        smtp = f'[smtp]\nrelay_networks = ["{FRIEND}"]\nlocal_domains = ["{self.domain}"]\n'
-        (file := self.cluster.directory / "document.toml").write_text(
-            f"{smtp}[delivery]\nretry_s = [1]\n{local}{route}"
-        )
-        await self.type("config", "apply", file)
+        await self.type(*shlex.split(route)[1:])
+        if store:
+            await self.type("config", "add", "delivery.routes", f'{{ domain = "{self.domain}", to = "{store}" }}')
 
     async def states(self) -> list[str]:
         """Return the state of each queued message, or why it is held."""
@@ -96,7 +95,10 @@ async def running(folder: Path, authority: Authority, count: int, domain: str = 
         await stage.cluster.start()
         relay = Relay(stage.cluster, provider, endpoint, domain)
         await relay.type("config", "adopt")
-        await relay.type("secret", "set", "client-secret", "--password-file", folder / "client-secret")
+        smtp = f'[smtp]\nrelay_networks = ["{FRIEND}"]\nlocal_domains = ["{domain}"]\n'
+        (folder / "document.toml").write_text(f"{smtp}[delivery]\nretry_s = [1]\n")
+        await relay.type("config", "apply", folder / "document.toml")
+        await relay.type(*shlex.split(STORE_SECRET, comments=True)[1:], "--password-file", folder / "client-secret")
         yield relay
 
 

@@ -38,12 +38,13 @@ def test_the_page_has_the_package_and_one_command_for_each_machine_then_a_user_a
     ("page", "sections"),
     [
         ("domain.md", ("Your own Dovecot", "A new Dovecot", "rspamd")),
-        ("relay.md", ("Send through your provider", "Root's mail")),
+        ("relay.md", ("Send through your provider", "Root's mail", "OAuth")),
     ],
 )
 def test_a_page_has_no_commands_that_booted_machines_do_not_type(page: str, sections: tuple[str, ...]) -> None:
-    """store.py, test_mail_store.py and test_one_machine.py type `sections`."""
-    assert to_type(page) == [*steps_of(page), *(block for section in sections for block in to_type(page, section))]
+    """store.py, test_mail_store.py, test_one_machine.py and fault/test_smart_host.py type `sections`."""
+    typed = [*steps_of(page), *(block for section in sections for block in to_type(page, section))]
+    assert sorted(to_type(page)) == sorted(typed)
 
 
 @pytest.mark.ops

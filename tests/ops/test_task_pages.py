@@ -24,10 +24,14 @@ CERTIFICATE: Final = """\
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout NEW.pem -out cert.pem \\
     -subj /CN=mx1.example.org -addext subjectAltName=DNS:mx1.example.org
 """
+ONLY_TRY_CHANGES: Final = """\
+smtpraft() { if test "$1" = config; then command smtpraft "$@" --dry-run; else command smtpraft "$@"; fi; }
+"""
+"""The page's routes lead to servers that do not exist here, and later pages need the mail to flow."""
 BEFORE: Final = {
     "api.md": 'curl() { command curl --fail "$@"; }\n',
     "certificates.md": CERTIFICATE,
-    "configuration.md": CERTIFICATE,
+    "configuration.md": CERTIFICATE + ONLY_TRY_CHANGES,
     "from-postfix.md": """mkdir -p /etc/postfix; echo 'smtp inet n - y - - smtpd' > /etc/postfix/master.cf
 printf 'myhostname = mx.example.org\\nmydestination = example.org\\nalias_maps =\\n' > /etc/postfix/main.cf
 """,

@@ -90,6 +90,7 @@ def test_no_command_stands_in_a_block_of_another_kind() -> None:
 def test_our_commands_in_shell_blocks_parse() -> None:
     """Also those that no test runs."""
     shell = "".join(block.text for page in PAGES for block in blocks(page) if block.language == "sh")
+    shell = re.sub(r"'\{[^']*\}'", "TABLE", shell)  # it may have several lines; test_manual_settings.py reads it
     commands = OURS.findall(re.sub(r" \\\n +", " ", re.sub(r"\$\(date .*?\)", "DATE", shell)))
     assert len(commands) > 100
     for command in commands:

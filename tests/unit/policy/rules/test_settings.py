@@ -25,6 +25,7 @@ from tests.manual import ROOT
 HOLD = "\nquarantine = true"
 FIRST = "# Ours.\n[[rules]]\nsender = '/^a{1,2}@/'\nskip = []\nrecipients_per_day = 0\n"
 RULE = RuleSettings(sender=["/^a{1,2}@/"], skip=["nothing"], recipients_per_day=0)
+CHECKS_SENDERS = "[smtp]\nsender_checks = true\n"  # as `init --domain` writes it
 
 
 def rules_of(text: str) -> list[RuleSettings]:
@@ -155,7 +156,7 @@ def test_a_rule_that_works_gets_no_warning(rule: str) -> None:
 
 def test_the_manual_has_no_flawed_rule() -> None:
     texts = re.findall(r"```toml\n(.*?)```", (ROOT / "docs/rules.md").read_text(), re.DOTALL)
-    assert [list(rule_flaws(rules_of(text))) for text in texts] == [[], []]
+    assert [list(rule_flaws(rules_of(CHECKS_SENDERS + text))) for text in texts] == [[], []]
 
 
 def test_commas_separate_patterns_unless_they_may_belong_to_one() -> None:
@@ -220,4 +221,4 @@ def test_a_reload_compiles_the_table_while_it_prepares(tmp_path: Path) -> None:
 
 def test_the_rules_of_the_manual_are_valid() -> None:
     text = "".join(re.findall(r"(?s)```toml\n(.*?)```", (ROOT / "docs/rules.md").read_text()))
-    assert len(rules_of(text)) == text.count("[[rules]]") > 0
+    assert len(rules_of(CHECKS_SENDERS + text)) == text.count("[[rules]]") > 0
