@@ -25,6 +25,7 @@ LINES_AT_ONCE_MAX: Final = 5000  # per read: 50 for each recipient of a transact
 UNREAD_CHARS_MAX: Final = 1024 * 1024  # all unread replies together
 REPLIES_CACHED_MAX: Final = 8
 
+_TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)  # a Python built with old headers lacks the name
 _new_tuple: Final = tuple.__new__  # makes a named tuple without its `__new__`, which is Python code
 
 
@@ -169,7 +170,7 @@ class ServerChannel:
         if self._fd >= 0 and self._socket is not None and not self._broken:
             raw = self._socket.get_extra_info("socket")
             with contextlib.suppress(OSError):  # a Unix socket has no such option
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size_bytes)
+                raw.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
     def _complete(self) -> bool:
         if self._broken or len(self.replies) >= self._wanted:
