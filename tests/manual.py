@@ -20,8 +20,8 @@ MOVED: Final = ("limits.md", "monitoring.md")
 """Pages that only say where their subject is: earlier releases point to them."""
 
 TASK_PAGES: Final = (
-    *("troubleshooting.md", "api.md", "certificates.md", "commands.md", "configuration.md", "from-postfix.md"),
-    *("rules.md", "tasks.md", "queue.md", "filters.md", "people.md", "page.md"),
+    *("troubleshooting.md", "api.md", "api-reference.md", "certificates.md", "commands.md", "configuration.md"),
+    *("from-postfix.md", "rules.md", "tasks.md", "queue.md", "filters.md", "people.md", "page.md"),
 )
 """Pages that are typed on one cluster. In this order, no page leaves anything that hinders a later one."""
 TRIAL: Final = ("Install", "A first message")
