@@ -172,8 +172,7 @@ class StatusPages(Handlers):
     @get("/v1/queue/{id}/headers", AccessRole.OPERATE, parameters=QUEUE_ID, errors=(404,), tag="queue")
     async def get_message_headers(self, request: web.Request) -> HeadersView:
         """Get the decoded header fields of a message."""
-        parts = await self._client.body(message_id(request), parts_max=1)
-        block = b"".join(parts)[:HEADER_BYTES_MAX]
+        block = await self._client.beginning(message_id(request), HEADER_BYTES_MAX)
         end = block.find(b"\r\n\r\n")
         fields = await asyncio.to_thread(readable_fields, block if end < 0 else block[:end])
         return HeadersView(headers=fields, complete=end >= 0)

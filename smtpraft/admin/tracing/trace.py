@@ -325,10 +325,10 @@ async def _in_queue(client: SpoolClient, wanted: re.Pattern[bytes], first: int) 
             if index_of(message) >= first:
                 return None  # newer messages were already searched in the log
             try:
-                parts = await client.body(message, parts_max=1)
+                beginning = await client.beginning(message, LINE_BYTES)
             except MessageNotFound:
                 continue
-            if parts and wanted.match(parts[0][:LINE_BYTES]):
+            if wanted.match(beginning):
                 return message
         after = page.following
         if after is None:

@@ -149,6 +149,15 @@ async def test_a_megabyte_of_header_does_not_hide_the_body(tmp_path: Path) -> No
     }
 
 
+async def test_the_decoded_header_of_a_large_message_reaches_its_limit(tmp_path: Path) -> None:
+    """A large message is stored in small parts, and its header may fill several."""
+    filler = b"".join(b"X-Filler: " + b"f" * 900 + b"\r\n" for _ in range(60))
+    async with site(tmp_path) as it:
+        message = await queue(it.node, filler + b"Subject: last\r\n\r\n" + b"b" * 3 * 2**20)
+        _, shown = await it.ask(f"/v1/queue/{message}/headers")
+    assert (shown["complete"], shown["headers"][-1]) == (True, ["Subject", "last"])
+
+
 @pytest.mark.parametrize(
     ("text", "header", "body"),
     [(b"", "", ""), (b"\r\nbody", "", "body"), (b"A: b\r\n", "A: b\r\n", ""), (b"A: b\r\n\r\n", "A: b\r\n", "")],
