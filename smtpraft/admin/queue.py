@@ -373,7 +373,11 @@ class QueueHandlers(Handlers):
         if body.ids is not UNSET:
             async with asyncio.timeout(ANSWER_S):
                 ids, _ = await self._split_known(body.ids)
-                reasons = await self._client.hold_reasons([number_of(message) for message in ids])
+            numbers = [number_of(message) for message in ids]
+            if body.listed_with is not UNSET:
+                numbers = await self._still_matching(numbers, await self._for_queue(_filter_of(body.listed_with)))
+            async with asyncio.timeout(ANSWER_S):
+                reasons = await self._client.hold_reasons(numbers)
             return sum(reason in MARKABLE for reason, _ in reasons.values())
         wanted = _ALL if body.filter is UNSET else await self._for_queue(_filter_of(body.filter))
         count = 0
@@ -521,12 +525,7 @@ class QueueHandlers(Handlers):
         """Change those of the `given` messages that `wanted` matches now."""
         async with asyncio.timeout(ANSWER_S):
             ids, unknown = await self._split_known(given)
-        listed = set(map(number_of, ids))
-        numbers: list[int] = []
-        if listed:
-            async with asyncio.timeout(ALL_NODES_S):
-                async for part, _ in self._select(wanted, min(listed) - 1, max(listed) + 1):
-                    numbers += filter(listed.__contains__, part)
+        numbers = await self._still_matching([number_of(message) for message in ids], wanted)
         view = QueueChangeView(action, 0, unknown, matched=len(numbers))
         async with asyncio.timeout(ALL_NODES_S):
             if op == commands.RELEASE:
@@ -539,6 +538,16 @@ class QueueHandlers(Handlers):
                 view.changed = await self._client.change(op, [id_of_number(number) for number in numbers])
         log.info("queue %s ids=%d changed=%d", action, len(ids), view.changed)
         return view
+
+    async def _still_matching(self, numbers: list[int], wanted: MailQuery) -> list[int]:
+        """Return those of `numbers` that `wanted` matches now, in ascending order."""
+        listed = set(numbers)
+        matching: list[int] = []
+        if listed:
+            async with asyncio.timeout(ALL_NODES_S):
+                async for part, _ in self._select(wanted, min(listed) - 1, max(listed) + 1):
+                    matching += filter(listed.__contains__, part)
+        return matching
 
     async def _to_release(self, numbers: list[int], wanted: MailQuery, skipped: Counter[str]) -> list[int]:
         """Return those of the matched `numbers` that the filter may release, and count the rest in `skipped`."""

@@ -12,7 +12,7 @@ from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import daemon
 from tests.rig.waiting import until
 
-from .staff import Site, site
+from .staff import SHOP, Site, site
 
 
 async def test_only_an_operator_releases_quarantined_mail_that_an_operator_has_held(tmp_path: Path) -> None:
@@ -44,3 +44,13 @@ async def test_below_its_level_the_command_holds_the_others_and_says_so(
         status, out, err = await typed(capsys, "queue", "hold", *words, "--endpoints", f"unix:{tmp_path}/admin.sock")
         assert (status, out) == (Exit.OK, "Placed on hold: 1 message\n")
         assert "the help desk can still release 2 quarantined or kept messages" in err
+
+
+async def test_below_its_level_only_listed_mail_that_still_matches_counts_as_unmarked(tmp_path: Path) -> None:
+    (tmp_path / "hold-level").write_text(f"{Feature.HOLD_MARKS - 1}\n")
+    async with daemon(tmp_path) as (node, port):
+        await until(lambda: node.node.status().level == Feature.HOLD_MARKS - 1)
+        it = Site(node, port, port)
+        ids = [await it.message(user=SHOP), await it.message()]
+        _, answer = await it.ask("/v1/queue/hold", {"ids": ids, "listed_with": {"user": SHOP}})
+        assert (answer["matched"], answer["unmarked"]) == (1, 1)
