@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
@@ -102,7 +103,9 @@ async def says(stage: Stage, node: RigNode, words: str) -> dict:
         return any(words in each["title"] for each in troubles)
 
     await until(is_said, lambda: f"{node.id} says {words!r}: {troubles}")
-    assert "member replace" not in str(troubles)  # that would erase a log
+    # A replacement erases a log, so it is advised only for a member that is missing, and whose disk is lost.
+    advice = re.sub(r"If the machine or the disk of .+? is lost for good, run `[^`]+`", "", str(troubles))
+    assert not re.search("member replace|--replace", advice)
     return next(each for each in troubles if words in each["title"])
 
 
