@@ -141,7 +141,7 @@ async def report(
 ) -> None:
     """Tell the members why this node stops. There are no `status` and `peers` if its start failed early."""
     cause = cause_of(error)
-    if (known := explain_exit(config.node.id, cause)).strands_mail:
+    if (known := explain_exit(config.node.id, cause, can_invite=not config.cluster.found)).strands_mail:
         with contextlib.suppress(OSError):
             await asyncio.to_thread(Path(config.node.data_dir, CONFLICT_FILE).touch)
         log.error("%s %s", known.cause, known.remedy.replace("DATA_DIR", config.node.data_dir))

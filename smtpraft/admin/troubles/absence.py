@@ -17,7 +17,11 @@ Seen = Mapping[str, Sequence[Sighting]]
 
 
 class Explanation(NamedTuple):
-    """A cause and its remedy. In the tables, `{node}` stands for the node, and `{log}` for the command for its log."""
+    """A cause and its remedy.
+
+    In the tables, `{node}` stands for the node, `{log}` for the command for its log, and `{replace}` and `{add}` for
+    the steps that make a machine with no data a member.
+    """
 
     cause: str
     remedy: str
@@ -35,7 +39,7 @@ _SAVE: Final = (
     "`smtpraft recover DATA_DIR --save FILE --accept-data-loss` saves that mail, and `smtpraft restore` on a spare "
     "machine delivers it: `smtpraft help manual troubleshooting` has the steps."
 )
-_REPLACE: Final = "move its data directory aside, keep that, and run `smtpraft member invite --replace {node}`"
+_REPLACE: Final = "move its data directory aside, keep that, and {replace}"
 MOUNT: Final = "If the disk of {node} is not mounted, stop the node, mount the disk, and start the node."
 _HEALS: Final = "Check the disk of {node}, and start it: it fetches what it lacks from the others."
 
@@ -136,7 +140,7 @@ REFUSALS: Final = {
 _TWINS: Final = Explanation(
     "two processes use its name and copies of one data directory",
     "Stop the copy at once, and keep it from starting: a node that votes twice can lose mail. Keep its data directory. "
-    "To add that machine as a node, move the directory aside, and run `smtpraft member invite`.",
+    "To add that machine as a node, move the directory aside, and {add}.",
 )
 _MISPLACED: Final = Explanation(
     "",
@@ -149,42 +153,54 @@ _LATE: Final = Explanation(
 )
 
 
-def explain(node: str, seen: Seen, connected: Sequence[str] = ()) -> Explanation | None:
-    """Return why the member `node` is missing, as a sentence and a remedy; None if no member knows."""
+def explain(node: str, seen: Seen, connected: Sequence[str], *, can_invite: bool) -> Explanation | None:
+    """Return why the member `node` is missing, as a sentence and a remedy; None if no member knows.
+
+    Here and below, `can_invite` is False for a cluster that runs from files.
+    """
     by_kind = {
         each.kind: each
         for each in sorted(_all(seen), key=lambda each: -each.age_s)
         if each.node == node and (each.kind != REFUSED or each.cause in REFUSALS)
     }
     if TWINS in by_kind:
-        return _about(node, _TWINS, f"{node} is displaced: {_TWINS.cause}.")
+        return _about(node, _TWINS, f"{node} is displaced: {_TWINS.cause}.", can_invite=can_invite)
     if refusal := by_kind.get(REFUSED):
         known = REFUSALS[refusal.cause]
-        return _about(node, known, f"{node} cannot be connected: {known.cause} ({refusal.text}).")
+        return _about(
+            node, known, f"{node} cannot be connected: {known.cause} ({refusal.text}).", can_invite=can_invite
+        )
     if MISPLACED in by_kind:
         return misplaced(seen)[node]
     if EXITED in by_kind:
-        return explain_exit(node, by_kind[EXITED].cause)
+        return explain_exit(node, by_kind[EXITED].cause, can_invite=can_invite)
     return _about(node, _LATE, f"{node} is connected, but did not answer in time.") if node in connected else None
 
 
-def explain_exit(node: str, cause: str) -> Explanation:
+def explain_exit(node: str, cause: str, *, can_invite: bool) -> Explanation:
     """Return the words for a node that has stopped because of the error `cause`."""
     known = EXITS.get(cause, _NEWER_EXIT)
-    return _about(node, known, f"{node} stopped with {cause}: {known.cause}.")
+    return _about(node, known, f"{node} stopped with {cause}: {known.cause}.", can_invite=can_invite)
 
 
-def returned(seen: Seen) -> dict[str, Explanation]:
+def replacing(node: str, *, can_invite: bool) -> str:
+    """Return the steps that replace the member `node`, whose data is gone."""
+    if can_invite:
+        return f"run `smtpraft member invite --replace {node}`"
+    return f"run `smtpraft member replace {node}` once the node runs with an empty data directory"
+
+
+def returned(seen: Seen, *, can_invite: bool) -> dict[str, Explanation]:
     """Return the members that have stopped recently for a cause that may remain, and have run since."""
     exits = sorted((each for each in _all(seen) if each.kind == RETURNED), key=lambda each: -each.age_s)
-    latest = {each.node: explain_exit(each.node, each.cause) for each in exits}
+    latest = {each.node: explain_exit(each.node, each.cause, can_invite=can_invite) for each in exits}
     return {node: known for node, known in latest.items() if known.may_pass}
 
 
-def twins(seen: Seen) -> dict[str, Explanation]:
+def twins(seen: Seen, *, can_invite: bool) -> dict[str, Explanation]:
     """Return the members that run twice."""
     return {
-        each.node: _about(each.node, _TWINS, f"They connect from {each.text}: {_TWINS.cause}.")
+        each.node: _about(each.node, _TWINS, f"They connect from {each.text}: {_TWINS.cause}.", can_invite=can_invite)
         for each in _all(seen)
         if each.kind == TWINS
     }
@@ -214,8 +230,13 @@ def outsiders(seen: Seen) -> Explanation | None:
     )
 
 
-def _about(node: str, known: Explanation, sentence: str) -> Explanation:
-    remedy = known.remedy.format(node=node, log=manager().log.format(node=node))
+def _about(node: str, known: Explanation, sentence: str, *, can_invite: bool = False) -> Explanation:
+    remedy = known.remedy.format(
+        node=node,
+        log=manager().log.format(node=node),
+        replace=replacing(node, can_invite=can_invite),
+        add="run `smtpraft member invite`" if can_invite else "follow `smtpraft help manual files`",
+    )
     return known._replace(cause=sentence, remedy=remedy, brief=known.cause)
 
 

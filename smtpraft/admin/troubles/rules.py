@@ -1020,9 +1020,9 @@ def _sightings(facts: ClusterFacts) -> Iterator[TroubleView]:
         kind, level = ("node", _WARNING) if facts.has_quorum else ("majority", _CRITICAL)
         title = f"{facts.node_id} has an address that the cluster does not know"
         yield TroubleView(kind, level, title, [found.cause], found.remedy)
-    for node, found in absence.twins(facts.seen).items():
+    for node, found in absence.twins(facts.seen, can_invite=facts.service.can_invite).items():
         yield TroubleView("node", _CRITICAL, f"{node} runs twice", [found.cause], found.remedy)
-    for node, found in absence.returned(facts.seen).items():
+    for node, found in absence.returned(facts.seen, can_invite=facts.service.can_invite).items():
         is_told = found.is_about_database and facts.conditions.get(node, NodeCondition()).database is not None
         if node not in facts.missing and not is_told:
             level = _CRITICAL if found.strands_mail else _NOTICE
@@ -1076,7 +1076,11 @@ def _reload(node: str) -> ActionView:
 
 def _explained(facts: ClusterFacts) -> dict[str, absence.Explanation]:
     """Return the missing members for which some member knows the cause."""
-    return {node: found for node in facts.missing if (found := absence.explain(node, facts.seen, facts.connected))}
+    explained = {}
+    for node in facts.missing:
+        if found := absence.explain(node, facts.seen, facts.connected, can_invite=facts.service.can_invite):
+            explained[node] = found
+    return explained
 
 
 def _unanswered(facts: ClusterFacts) -> list[str]:
@@ -1108,9 +1112,7 @@ def _if_lost(facts: ClusterFacts, silent: Sequence[str]) -> str:
         return "If a majority of the disks is lost for good, `smtpraft help manual operations` says how to recover."
     node = silent[0] if len(silent) == 1 else "NODE"
     lost = f"If the machine or the disk of {silent[0] if len(silent) == 1 else 'a node'} is lost for good"
-    if facts.service.revision:  # only a cluster with a document can invite
-        return f"{lost}, run `smtpraft member invite --replace {node}`."
-    return f"{lost}, start the node with an empty data directory, and run `smtpraft member replace {node}`."
+    return f"{lost}, {absence.replacing(node, can_invite=facts.service.can_invite)}."
 
 
 def _reasons(name: str, by_node: Mapping[str, str]) -> list[str]:

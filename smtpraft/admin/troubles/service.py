@@ -38,3 +38,8 @@ class ServiceFacts:
     has_two_secrets: bool = False
     next_keys: Sequence[NextKey] = ()
     retired_keys: Sequence[RetiredKey] = ()
+
+    @property
+    def can_invite(self) -> bool:
+        """True if `smtpraft member invite` works. It needs the document."""
+        return self.revision > 0

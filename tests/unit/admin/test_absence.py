@@ -52,7 +52,7 @@ def test_a_known_cause_takes_the_place_of_the_advice_to_start(sighting: Sighting
     assert "Start them (" not in trouble.remedy
     assert (f"Start a ({manager().start.format(node='a')})" in trouble.remedy) == (not has_quorum)
     assert "{" not in trouble.remedy
-    assert "--replace" not in trouble.remedy or "aside, keep that" in trouble.remedy
+    assert not re.search("--replace|member replace", trouble.remedy) or "aside, keep that" in trouble.remedy
 
 
 def test_the_headline_says_why_a_member_has_stopped() -> None:
@@ -97,12 +97,30 @@ def test_the_owner_of_a_dead_machine_is_told_the_one_way_that_works(facts: dict[
     assert len(re.findall("replace|recover", trouble.remedy)) == 1
 
 
+@pytest.mark.parametrize("revision", [0, 1])
+@pytest.mark.parametrize(
+    ("sighting", "missing"),
+    [
+        (Sighting("c", "exited", "WalForeign"), ["c"]),
+        (Sighting("c", "refused", "DIRECTORY"), ["c"]),
+        (Sighting("c", "returned", "LogConflict"), []),
+        (Sighting("c", "twins"), []),
+    ],
+)
+def test_only_a_cluster_with_a_document_is_told_to_invite(
+    sighting: Sighting, missing: list[str], revision: int
+) -> None:
+    (trouble,) = judged(sighting, missing=missing, service=ServiceFacts(revision=revision)).troubles
+    assert ("member invite" in trouble.remedy) == bool(revision)
+    assert bool(re.search("member replace c|manual files", trouble.remedy)) == (not revision)
+
+
 def test_a_refusal_adds_no_trouble_while_the_member_answers() -> None:
     assert judged(Sighting("c", "refused", "SECRET"), missing=[]).level == "ok"
 
 
 def test_the_only_copy_is_critical_and_is_saved_before_the_node_is_replaced() -> None:
-    (trouble,) = judged(Sighting("c", "exited", "LogConflict")).troubles
+    (trouble,) = judged(Sighting("c", "exited", "LogConflict"), service=ServiceFacts(revision=1)).troubles
     assert trouble.level == "critical"
     assert re.search("smtpraft recover.*smtpraft restore.*--replace c`.$", trouble.remedy)
 
