@@ -41,12 +41,12 @@ function drawTiles({ queue, health }) {
   const toneOf = (...states) => TONES[health.troubles.find((trouble) => trouble.mail_states?.some((state) => states.includes(state)))?.level] ?? "";
   const tile = (name, value, note, href, tone = "") => el("a", { class: `tile ${tone}`, href }, el("p", {}, name), el("strong", {}, value), el("p", {}, note));
   const total = (name) => (charts.hour ? whole(sum(charts.hour[name])) : "–");
-  const waiting = queue.queued + queue.deferred;
+  const waiting = waitingIn(queue);
   redraw("tiles", [
     tile("Accepted, last hour", total("accepted"), `messages; ${total("refused")} refused`, "#mail"),
-    tile("Delivered, last hour", total("delivered"), `recipients; ${total("returned")} returned`, linkToMail({ state: "delivered" })),
-    tile("Waiting", whole(waiting), waiting ? `the oldest for ${span(queue.oldest_age_s)}` : "nothing waits", linkToMail({ state: "waiting" }), toneOf("waiting")),
-    tile("Held", whole(queue.held), queue.held ? "not sent until released" : "nothing is held", linkToMail({ state: "held" }), toneOf("kept", "poison")),
+    tile("Delivered, last hour", total("delivered"), `recipients; ${total("returned")} returned`, mailUrl({ state: "delivered" })),
+    tile("Waiting", whole(waiting), waiting ? `the oldest for ${span(queue.oldest_age_s)}` : "nothing waits", mailUrl({ state: "waiting" }), toneOf("waiting")),
+    tile("Held", whole(queue.held), queue.held ? "not sent until released" : "nothing is held", mailUrl({ state: "held" }), toneOf("kept", "poison")),
   ]);
 }
 function drawCharts() {

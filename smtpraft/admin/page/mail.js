@@ -22,13 +22,9 @@ const URL_CONDITIONS = ["message_id", "since", "until"];  // the form has no fie
 // but `state`, as /v1/queue names them. `totals` counts the queued mail that matches `filter`, by state.
 let mailList = null;
 
-const waitingIn = ({ queue }) => queue.queued + queue.deferred;
+const waitingIn = (queue) => queue.queued + queue.deferred;
 const hasFilter = (list) => Object.keys(list.filter).length > 0;
 const withState = (filter, state) => (state ? { ...filter, state } : filter);
-function mailUrl(query) {
-  const given = String(new URLSearchParams(Object.entries(query).filter(([, value]) => value)));
-  return given ? `#mail?${given.replaceAll("%40", "@")}` : "#mail";
-}
 const conditionText = (name, value) => `${CONDITION_NAMES[name]} ${["since", "until"].includes(name) && Number(value) ? moment(Number(value)) : value}`;
 
 // ---- the URL and the form ----
@@ -96,7 +92,7 @@ function totalOf(list, state) {
   if (list.text) return undefined;
   if (!state) return list.totals.waiting + list.totals.held || undefined;
   if (hasFilter(list) || QUEUE_STATES[state] !== state) return list.totals[state];
-  return last ? (state === "held" ? last.queue.held : waitingIn(last)) : undefined;
+  return last ? (state === "held" ? last.queue.held : waitingIn(last.queue)) : undefined;
 }
 // The queue and the recent mail renew themselves, but not under the hands of somebody who selects or reads on.
 async function renewMailList() {
@@ -111,7 +107,7 @@ function replaceResult(result) {
 
 // ---- drawing ----
 function drawMailList() {
-  const list = mailList, { items, answer } = list, next = answer?.next, hadFocus = $("found").contains(document.activeElement);
+  const list = mailList, { items, answer } = list, next = answer?.next;
   drawMailHead();
   drawLogin(list);
   redraw("search-notes", searchNotes(answer ?? {}).map((text) => el("li", {}, text)));
@@ -120,7 +116,6 @@ function drawMailList() {
   const rows = items.map((mail, place) => mailRow(mail, { isSelectable: isSelectable(mail), open: () => openStoryOf(mailList.items[place]) }));
   redraw("result-rows", rows.length || !answer ? rows : [emptyRow(MAIL_COLUMNS, ...noMailText(list))]);
   drawSelection();
-  if (hadFocus) keepFocusInList();
 }
 // The tabs, the conditions and the count: what follows the overview.
 function drawMailHead() {
@@ -163,11 +158,6 @@ function noMailText(list) {
   if (list.state) return [`No ${list.state} mail matches`, "The tab “All” searches the mail of all states."];
   const isPart = /^\p{L}[^@:\s.]*$/u.test(list.text);
   return ["No mail matches", isPart ? "A part of an address finds nothing, nor does a name or a word of a subject. Search for a whole address, as in ann@example.org, a domain, a queue id or a Message-ID." : "Try the recipient’s address, the sender’s domain, or fewer filters."];
-}
-// If the element that had the focus is gone, the keyboard goes on from the head of the list.
-function keepFocusInList() {
-  const focused = document.activeElement;
-  if (focused === document.body || !focused.checkVisibility()) $("mail-summary").focus({ preventScroll: true });
 }
 
 $("search-form").addEventListener("submit", (event) => { event.preventDefault(); go(mailUrl(formConditions())); });

@@ -75,9 +75,7 @@ function drawMailActions() {
     return isSelecting ? button(attributes, `${verb} ${whole(count)}…`, () => askForChosen(name)) : button(attributes, count > 1 ? `${verb} all ${whole(count)}…` : `${verb} it…`, () => askForMatching(name));
   }).filter(Boolean);
   const scope = isSelecting ? `${whole(list.chosen.size)} selected` : list.isQueue ? "" : "In the queue";
-  const hadFocus = $("mail-actions").contains(document.activeElement);
   redraw("mail-actions", buttons.length ? [el("span", { class: "soft" }, scope), ...buttons] : []);
-  if (hadFocus) keepFocusInList();
   $("mail-summary").classList.toggle("selecting", isSelecting);
   $("mail-hint").hidden = !(list.text && may("operate") && list.answer?.next && list.items.some(isQueued));
 }

@@ -51,8 +51,8 @@ function drawDestinations({ destinations, health, queue }) {
   const byName = new Map((health.destinations ?? []).map((one) => [one.name, one]));  // release 0.6.0 sends none
   for (const one of destinations) if (one.waiting || one.down || one.suspended || byName.has(one.name)) byName.set(one.name, { ...byName.get(one.name), ...one });
   const isStopped = (one) => Boolean(one.down || one.suspended), shown = [...byName.values()].sort((one, other) => isStopped(other) - isStopped(one));
-  const states = [queue.queued + queue.deferred > 0 && "waiting", shown.some((one) => one.returned) && "returned"].filter(Boolean);
-  const links = states.map((state) => el("a", { class: "more", href: linkToMail({ state }) }, `Show the ${state} mail`));
+  const states = [waitingIn(queue) > 0 && "waiting", shown.some((one) => one.returned) && "returned"].filter(Boolean);
+  const links = states.map((state) => el("a", { class: "more", href: mailUrl({ state }) }, `Show the ${state} mail`));
   redraw("destination-links", links.length || shown.length ? links : [el("span", { class: "soft" }, "Nothing waits, and nothing was returned in the last 12 hours.")]);
   redraw("destination-rows", shown.map(destinationRow));
 }
@@ -61,10 +61,10 @@ const domainOfDestination = (name) => (name.startsWith("mx:") ? name.slice("mx:"
 
 function destinationRow({ name, down, suspended, next_try: nextTry, waiting, connections = 0, oldest_age_s: age, returned, reply }) {
   const domain = domainOfDestination(name);
-  const count = (number, state) => (number && domain ? el("a", { href: linkToMail({ state, domain }), "aria-label": `${number} ${state}: ${domain}` }, whole(number)) : number === undefined ? "–" : whole(number));
+  const count = (number, state) => (number && domain ? el("a", { href: mailUrl({ state, domain }), "aria-label": `${number} ${state}: ${domain}` }, whole(number)) : number === undefined ? "–" : whole(number));
   const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null, reason = suspended || down || reply;
   return el("tr", { "data-destination": name },
-    cell("", { class: "long name" }, el("span", {}, el("b", {}, domain ? el("a", { href: linkToMail({ domain }) }, isolated(domain)) : isolated(name)), " ", state)),
+    cell("", { class: "long name" }, el("span", {}, el("b", {}, domain ? el("a", { href: mailUrl({ domain }) }, isolated(domain)) : isolated(name)), " ", state)),
     cell("Waiting", { class: "num" }, count(waiting, "waiting")), cell("Oldest", { class: "num" }, span(age)),
     cell("Connections", { class: "num" }, whole(connections)), cell("Returned in 12 h", { class: "num" }, count(returned, "returned")),
     cell("Reason", { class: "long" }, el("div", {}, el("p", { class: "reason", title: reason || null }, reason ? isolated(reason) : "–"),

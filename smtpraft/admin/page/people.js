@@ -19,8 +19,7 @@ function pagedList({ panel, path, kind, findId, disabledBox, nouns, rowsOf }) {
     const { total = 0 } = answer;
     pageCount = Math.max(1, Math.ceil(total / PEOPLE_IN_PAGE));
     if (answer.ok && page > pageCount) { await turnTo(pageCount); return; }
-    const inUrl = String(new URLSearchParams({ ...(match ? { q: match } : {}), ...filter, ...(page > 1 ? { page } : {}) })).replaceAll("%40", "@");
-    if (location.hash.split("?")[0] === `#${panel}`) history.replaceState(null, "", `#${panel}${inUrl && `?${inUrl}`}`);
+    if (location.hash.split("?")[0] === `#${panel}`) history.replaceState(null, "", panelUrl(panel, { q: match, ...filter, page: page > 1 ? page : "" }));
     redraw(`${kind}-rows`, rowsOf({ ...answer, next: total ? null : answer.next }, match));  // release 0.6.0 has no numbered pages
     setText($(`${kind}-count`), total ? `${counted(total, ...nouns)}${match || filter.disabled ? " found" : ""}` : "");
     drawPager(total);
@@ -71,7 +70,7 @@ const loadAliases = pagedList({
   },
 });
 const showPeople = () => (shownPanel === "people/aliases" ? loadAliases() : loadUsers());
-const heldMailLink = (name, text) => el("a", { class: "more", href: linkToMail({ state: "held", user: name }) }, text);
+const heldMailLink = (name, text) => el("a", { class: "more", href: mailUrl({ state: "held", user: name }) }, text);
 
 function userRow(user) {
   const chip = (text, verb, run) => el("li", {}, isolated(text), button({ class: "quiet", title: verb, "aria-label": `${verb}: ${text} of ${user.name}` }, "✕", run));
@@ -133,15 +132,8 @@ function changePassword(user) {
 function deleteUser(user) {
   change({ title: `Delete ${user.name}?`, note: "Nobody can log in under this name any more. Where only accounts tell who exists, mail for it is refused, too.", button: "Delete", run: () => talk("/v1/users/delete", { name: user.name }) });
 }
-// Prompts for the name if none is given: a Dovecot user has no row.
 function disableUser(name) {
-  change({
-    title: name ? `Disable ${name}?` : "Disable a login", button: "Disable",
-    note: "Its password and app passwords stop working, its sessions end, and the mail that it has sent and that still waits is held.",
-    fields: name ? [] : [{ name: "name", label: "Login", required: "", autocomplete: "off" }],
-    run: (values) => talk("/v1/users/disable", { name, ...values }),
-    done: (answer) => [el("p", {}, `${answer.name} is disabled, on all nodes. ${counted(answer.held, "waiting message was", "waiting messages were")} held.`), el("p", {}, heldMailLink(answer.name, "Show its held mail"))],
-  });
+  askToDisable(name, { done: (answer) => [el("p", {}, disabledText(answer)), el("p", {}, heldMailLink(answer.name, "Show its held mail"))], after: showPeople });
 }
 function enableUser(user) {
   change({ title: `Enable ${user.name}?`, note: "All its passwords work again, so replace stolen ones first. Its held mail stays held.", button: "Enable", run: () => talk("/v1/users/enable", { name: user.name }) });

@@ -28,7 +28,7 @@ function listedRows(answer, rows, { columns, match, none }) {
 let submit = null;
 
 // Opens the dialog. `run(values)` returns a result of `talk`; `done(answer)` returns what to show next, or nothing to close.
-// `shown` are elements above the fields. `after()` is called once the change is made.
+// `shown` are elements above the fields. `after(answer)` is called once the change is made.
 function askToChange({ title, note, shown = [], fields = [], button, run, done = () => null, after = () => null }) {
   $("change-title").textContent = visible(title);
   $("change-note").textContent = visible(note || "");
@@ -62,7 +62,7 @@ function askToChange({ title, note, shown = [], fields = [], button, run, done =
       $("change-cancel").textContent = "Close";
       $("change-cancel").focus({ preventScroll: true });
     } else closeChange();
-    after();
+    after(answer);
   };
   if (!$("change").open) $("change").showModal();
   (inputs[0]?.control ?? $("change-cancel")).focus({ preventScroll: true });

@@ -12,16 +12,24 @@ async function loadSenders() {
   redraw("sender-rows", listedRows(answer, rows, { columns: 5, none: ["Nobody has sent mail in the last hour"] }));
 }
 
+// Asks to disable a login, here and in the view People. Prompts for the name if none is given: a Dovecot user has no row.
+function askToDisable(name, { done = () => [], after }) {
+  askToChange({
+    title: name ? `Disable ${name}?` : "Disable a login", button: "Disable",
+    note: "Its password and app passwords stop working, its sessions end, and the waiting mail that it has sent is held.",
+    fields: name ? [] : [{ name: "name", label: "Login", required: "", ...PLAIN }],
+    run: (values) => talk("/v1/users/disable", { name, ...values }),
+    done: (answer) => [...done(answer), ...warningsOf(answer)], after,
+  });
+}
+const disabledText = ({ name, held }) => `${name} is disabled, on all nodes. ${counted(held, "waiting message was", "waiting messages were")} held.`;
+
 // Disables a login, and shows its held mail.
 function askToStopLogin(name) {
-  let answer = null;
-  askToChange({
-    title: `Disable ${name}?`, button: "Disable",
-    note: "Its password and app passwords stop working, its sessions end, and its waiting mail is held. You then see that mail, and can delete it.",
-    run: async () => (answer = await talk("/v1/users/disable", { name })), done: warningsOf,
-    after: () => {
+  askToDisable(name, {
+    after: (answer) => {
       go(mailUrl({ user: answer.name, state: "held" }));
-      reportMail(`${answer.name} is disabled, on all nodes. ${counted(answer.held, "waiting message was", "waiting messages were")} held.`);
+      reportMail(disabledText(answer));
     },
   });
 }

@@ -110,16 +110,15 @@ async function review(replaced) {
 }
 // Saves exactly the text that was compared, and only on top of the revision that it was compared with.
 function askToSave(request, tried) {
-  let saved = null;
   const isOverwrite = request.expected !== base.revision;
   const warning = el("p", { class: "callout" }, `Your text began as revision ${base.revision}. Saving it undoes each later change that it lacks.`);
   askToChange({
     title: isOverwrite ? `Replace revision ${request.expected} with your text?` : "Save these changes?", button: isOverwrite ? "Replace" : "Save",
     note: tried.changed.length ? `They change ${tried.changed.join(", ")}, on all nodes.` : "No setting gets another value.",
     shown: [...(isOverwrite ? [warning] : []), diffOf(tried.diff ?? ""), ...remarksOf(tried)], fields: [{ name: "summary", label: "Why, for the history", placeholder: "optional", maxlength: 200, autocomplete: "off" }],
-    run: async ({ summary }) => (saved = keepingText(await talk("/v1/config", { ...request, summary }))),
+    run: async ({ summary }) => keepingText(await talk("/v1/config", { ...request, summary })),
     done: (answer) => remarksOf({ behind: answer.behind }),
-    after: () => { base = { revision: saved.revision, text: request.text }; drawEditor(); },
+    after: (saved) => { base = { revision: saved.revision, text: request.text }; drawEditor(); },
   });
 }
 function askToDiscard() {

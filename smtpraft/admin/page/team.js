@@ -42,7 +42,6 @@ async function continueChanges() {
   setText($("changes-problem"), answer.ok ? "" : errorOf(answer));
   if (!answer.ok) return;
   Object.assign(mine, { events: [...mine.events, ...answer.events], next: answer.next, pages: mine.pages + 1 });
-  if (!mine.next && document.activeElement === $("changes-more")) $("changes").focus({ preventScroll: true });
   $("changes-more").hidden = !mine.next;
   redraw("change-rows", mine.events.length ? mine.events.map(changeRow) : [emptyRow(4, mine.match ? "None with this text" : "Nothing has been changed yet")]);
 }

@@ -36,8 +36,12 @@ function go(hash) {
   if (hash !== location.hash) history.pushState(null, "", hash);
   showPanel();
 }
-// The URL of the mail that these filters of /v1/queue list.
-const linkToMail = (filters) => `#mail?${String(new URLSearchParams(filters)).replaceAll("%40", "@")}`;
+// Returns the URL of a panel. Empty values of `query` are left out.
+function panelUrl(panel, query) {
+  const given = String(new URLSearchParams(Object.entries(query).filter(([, value]) => value)));
+  return given ? `#${panel}?${given.replaceAll("%40", "@")}` : `#${panel}`;
+}
+const mailUrl = (query) => panelUrl("mail", query);
 
 // Repeats `load` while the page is live, and the panel in sight. The pause begins when the previous request has ended.
 function poll(panel, load, pauseMs) {
