@@ -184,7 +184,7 @@ def test_a_search_reports_bad_input_no_results_and_more_results(page: Page, rig:
     page.wait_text("#result-rows", "A part of an address finds nothing")
     search(page, "")
     search(page, "bert", "recipient")
-    page.wait_text("#search-status", "recipient must be an address")
+    page.wait_text("#search-status.wrong", "recipient must be an address")
     search(page, "many@example.org", "recipient")
     page.wait_text("#search-status", "Nothing found.")
     names = [rig.send(rig.nodes[0], "many@example.org") for _ in range(21)]
@@ -322,8 +322,7 @@ def test_a_message_is_found_and_held_by_keyboard(page: Page, rig: PageCluster) -
     tab_to("textContent === 'Hold'")
     page.press("Enter", code=13, text="\r")
     page.wait_text("#message .pill", "held")
-    assert page.run("document.activeElement.matches('#message-actions button')")
-    assert "Delete" not in page.run("document.activeElement.textContent")
+    assert page.run("document.activeElement.id") == "message-status", "a second Enter must not release or delete it"
     page.press("Escape", code=27)
     page.wait("document.activeElement.matches('#result-rows button')")
     page.wait("document.querySelector('#result-rows input') !== null")
@@ -1146,6 +1145,26 @@ def test_a_hostile_author_subject_and_key_stay_bounded_text(page: Page, team: Pa
         page.wait_text("#message[open]", "Show its header")
         check("#message .kv", f"hostile-story-{place}")
         page.click("#message-close")
+
+
+def test_the_nodes_show_how_far_back_their_mailbox_copies_reach(page: Page, adopted: PageCluster) -> None:
+    def reaches() -> list[str]:
+        return page.shown("#node-rows [data-label^='Mailbox copies']")
+
+    assert (page.shown("#copies-column"), reaches()) == ([], [])
+    command(adopted, "config", "set", "delivery.mailbox_copies_s", "3d")
+    try:
+        until_blocking(lambda: reaches() == ["none yet"] * 3, "each node keeps copies")
+        assert page.shown("#copies-column") == ["Mailbox copies reach back"]
+        adopted.send(adopted.nodes[1], "bert@example.org")
+        until_blocking(lambda: reaches()[1] != "none yet", "the node that has delivered has a copy")
+        first, second, third = reaches()
+        assert re.fullmatch(r"(\d+ min )?\d+ s [\d.]+ (B|KiB|MiB)", second)
+        assert first == third == "none yet"
+    finally:
+        command(adopted, "config", "unset", "delivery.mailbox_copies_s")
+    until_blocking(lambda: reaches()[::2] == ["–", "–"], "the nodes without a copy report nothing")
+    assert reaches()[1] != "–", "a copy stays for its time"
 
 
 def test_the_headline_shows_a_setting_without_effect(page: Page, adopted: PageCluster) -> None:

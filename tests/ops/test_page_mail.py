@@ -165,7 +165,17 @@ def test_a_stolen_login_is_disabled_and_its_500_messages_are_deleted_with_one_co
     assert page.run("document.activeElement.id") == "mail-outcome"
     assert queued(rig) == queued(rig, "state=held") == others
     (recorded,) = changes(rig, "500%20messages%20deleted")
-    assert recorded.startswith(f"500 messages deleted, of those with user {stolen}, state held: ")
+    summary = f"500 messages deleted, of those with user {stolen}, state held"
+    assert recorded.startswith(f"{summary}: ")
+
+    page.click("#mail-login a", "People")
+    until_blocking(lambda: page.shown("#user-rows .name") == [stolen])
+    page.follow("Settings", "Changes")
+    page.wait_text("#change-rows summary", summary)
+    assert page.shown("#change-rows details p") == []
+    page.click("#change-rows summary", summary)
+    page.run("loadChanges()")  # the list stays unfolded when the record is read again
+    assert page.shown("#change-rows details p") == [recorded.removeprefix(f"{summary}: ")]
 
 
 def test_an_action_on_all_that_match_changes_only_what_it_has_counted(page: Page, rig: PageCluster) -> None:
@@ -174,6 +184,7 @@ def test_an_action_on_all_that_match_changes_only_what_it_has_counted(page: Page
 
     counted = [send() for _ in range(3)]
     visit(page, rig, "mail?sender=shop@example.com&state=waiting")
+    page.wait_text("#search-status", "The nodes keep trying, except at suspended destinations.")
     page.click("#mail-actions button", "Delete all 3")
     page.wait_text("#change[open]", "Delete 3 messages?")
     late = send()
@@ -194,7 +205,7 @@ def test_the_search_box_is_never_a_filter_but_its_results_can_be_selected(page: 
         assert page.shown("#mail-actions button") == []
     for message in (first, third):
         page.click(f"[data-id='{message}'] input")
-    assert page.shown("#mail-actions button") == ["Release 2…", "Delete 2…"]
+    assert page.shown("#mail-actions button") == ["Hold 2…", "Release 2…", "Delete 2…"]
     page.click("#mail-actions button", "Delete")
     confirm(page, "Delete 2 messages?")
     page.wait_text("#search-status", "1 result")
@@ -213,9 +224,11 @@ def test_a_release_of_all_skips_what_a_release_by_filter_skips(page: Page, rig: 
 
     visit(page, rig, "mail?state=held")
     wait_actions(page, "Release all 3…", "Delete all 3…")
+    page.wait_text("#search-status", "3 messages")  # the buttons count by the overview, which may come before the rows
     assert listed(page) == [held, quarantined, disabled]
     reasons = ["An operator has put it on hold.", f"Quarantined: rule #1: {REASON}", "Its login is disabled."]
     assert page.shown("#result-rows .why") == reasons
+    until_blocking(lambda: page.shown("#mail-states a:has(b)") == ["Held3", "Quarantined1"], "the tabs' counts")
     in_all_looks(page, tmp_path / "held")
     page.click("#mail-actions button", "Release all")
     page.wait_text("#change[open] .callout", "1 of a disabled login, 1 quarantined")
@@ -383,6 +396,37 @@ def test_the_help_desk_acts_only_on_a_selection_and_its_release_has_its_name(
         assert [text for text in desk.complaints if "status of 401" not in text] == []
     visit(page, rig, f"mail?id={first}")
     page.wait_text("#message .steps", "released by token hanna")
+
+
+def test_an_operator_holds_quarantined_mail_and_the_help_desk_cannot_release_it(
+    page: Page, rig: PageCluster, helpdesk_token: str
+) -> None:
+    first, second = (receive(rig, "eve@hold.example", "bob@example.org", SPAM + b"\r\n") for _ in range(2))
+    with page.another_window() as desk:
+        log_in(desk, f"{url_of(rig.nodes[1])}#mail?state=quarantined", helpdesk_token)
+        desk.click(f"[data-id='{first}'] input")
+        desk.click("#mail-actions button", "Release 1")
+        desk.wait_text("#change[open]", "Release 1 message?")
+
+        visit(page, rig, f"mail?state=quarantined&id={first}")
+        page.click("#message-actions button", "Hold…")
+        page.wait_text("#change[open]", "The help desk can no longer release it.")
+        confirm(page, "Hold 1 message?")
+        page.wait_text("#message-status", "1 message held.")
+        page.wait_text("#message .verdict", "An operator has put it on hold. Quarantined")
+        assert page.run("document.activeElement.id") == "message-status"
+        assert "Hold…" not in page.shown("#message-actions button")
+        page.click("#message-close")
+        page.wait_text(f"[data-id='{first}'] .why", "An operator has put it on hold.")
+        page.click("#mail-select-all")
+        assert page.shown("#mail-actions button") == ["Hold 1…", "Release 2…", "Delete 2…"]
+        page.click("#mail-actions button", "Hold")
+        confirm(page, "Hold 1 message?")
+        page.wait_text(f"[data-id='{second}'] .why", "An operator has put it on hold.")
+
+        desk.click("#change-do")
+        desk.wait_text("#change-error", "only an operator can release it")
+    assert queued(rig, "state=quarantined") == [first, second]
 
 
 def test_a_login_is_disabled_from_the_top_senders(page: Page, rig: PageCluster) -> None:

@@ -19,11 +19,15 @@ function eventRow({ kind, time, text, quorum }, note) {
   return el("li", { "data-kind": kind }, el("time", { datetime: new Date(time * 1000).toISOString() }, moment(time)),
     el("span", { class: tone, title: text }, isolated(text)), note ? el("small", { title: note }, isolated(note)) : null);
 }
-// Leaves out the long list of addresses or ids that ends the text of a change. The record of changes has it.
+// Splits the text of a change before the list of addresses or ids that ends it. A list of up to `charsMax` stays in `head`.
+function splitOffList(text, charsMax) {
+  const colon = text.indexOf(": "), list = text.slice(colon + 2);
+  return colon > 0 && list.includes(", ") && list.length > charsMax ? { head: text.slice(0, colon), list } : { head: text, list: "" };
+}
+// Leaves out a change's long list. The record of changes has it.
 function withoutList(event) {
-  const colon = event.text.indexOf(": "), rest = event.text.slice(colon + 2);
-  const hasList = event.kind === "change" && colon > 0 && rest.includes(", ") && rest.length > LIST_IN_EVENT_CHARS_MAX;
-  return hasList ? { ...event, text: event.text.slice(0, colon), count: 1 } : event;
+  const { head, list } = splitOffList(event.text, LIST_IN_EVENT_CHARS_MAX);
+  return event.kind === "change" && list ? { ...event, text: head, count: 1 } : event;
 }
 function drawEvents() {
   const streamed = streamedEvents.filter((event) => event.kind !== "config" || !may("operate"));  // an operator has the record

@@ -5,6 +5,7 @@ const MAIL_EVERY_MS = 3000;
 const RECENT_EVERY_MS = 10000;  // a search asks all nodes
 const MAIL_PAUSE_FACTOR = 10;  // a filter may read the whole queue: the pause is at least so many times as long as that
 const QUEUE_ROWS = 25;
+const QUARANTINE_COUNTED_QUEUE_MAX = 50000;  // counting reads the whole queue: beyond this size, only the open tab counts
 const QUEUE_RECIPIENTS = 20;  // among these, a row looks for the recipient to show
 // The states that /v1/queue can list, each with the state that includes it.
 const QUEUE_STATES = { waiting: "waiting", queued: "waiting", deferred: "waiting", held: "held", quarantined: "held", kept: "held", poison: "held" };
@@ -44,8 +45,6 @@ function startSearch(more = {}) {
   setText($("mail-outcome"), "");
   setText($("search-status"), mailList.isQueue ? "Reading the queue…" : "Asking all nodes…");
   drawMailList();
-  const tabs = $("mail-states"), current = tabs.querySelector("[aria-current]");  // on a phone, the tabs scroll
-  tabs.scrollLeft = current.offsetLeft + current.offsetWidth / 2 - tabs.offsetLeft - tabs.clientWidth / 2;
   return loadMailList();
 }
 
@@ -82,10 +81,13 @@ async function loadTotals(list) {
   if (list.text) return;
   const states = new Set(hasFilter(list) ? ["waiting", "held"] : []);
   if (list.isQueue && QUEUE_STATES[list.state] !== list.state) states.add(list.state);
+  if (!last || waitingIn(last.queue) + last.queue.held <= QUARANTINE_COUNTED_QUEUE_MAX) states.add("quarantined");
+  const totals = {};
   for (const state of states) {
     const { total } = await talk(`/v1/queue?${new URLSearchParams({ ...list.filter, state, total: 1, limit: 1, recipients: 0, linearizable: 0 })}`);
-    list.totals[state] = total;
+    totals[state] = total;
   }
+  list.totals = totals;
 }
 // Returns how many queued messages match the list's filter and `state`; undefined if that is not known.
 function totalOf(list, state) {
@@ -122,7 +124,7 @@ function drawMailHead() {
   const list = mailList, { asked, filter, state } = list;
   const tabs = Object.entries({ ...MAIL_TABS, [state]: MAIL_TABS[state] ?? stateLabel(state) });
   redraw("mail-states", tabs.map(([name, label]) => {
-    const count = QUEUE_STATES[name] === name && totalOf(list, name);
+    const count = name in QUEUE_STATES && totalOf(list, name);
     return el("a", { href: mailUrl({ ...asked, state: name }), "aria-current": name === state ? "true" : null }, label, count ? el("b", {}, whole(count)) : null);
   }));
   redraw("mail-conditions", Object.entries(filter).map(([name, value]) => {
@@ -130,6 +132,7 @@ function drawMailHead() {
     return el("li", {}, isolated(text), el("a", { href: without, title: "Remove this condition", "aria-label": `Remove the condition ${text}` }, "✕"));
   }));
   $("mail-clear").hidden = !list.text && !hasFilter(list);
+  $("search-status").className = list.error ? "wrong" : "soft";
   if (list.error || list.answer) setText($("search-status"), list.error || countText(list));
   drawMailActions();
 }
@@ -144,7 +147,8 @@ function countText(list) {
   if (!Object.keys(list.asked).length) return "Recent mail on all nodes, newest first.";
   if (!list.isQueue) return `${counted(items.length, "result", "results")}${next ? " so far" : ""}${order}.${begins}`;
   const total = next ? Math.max(totalOf(list, list.state) ?? 0, items.length) : items.length;
-  return `${counted(total, "message", "messages")}${order}. ${QUEUE_STATES[list.state] === "held" ? "Held mail waits for a release." : "The nodes keep trying."}`;
+  const trying = last?.destinations.some((one) => one.suspended) ? "The nodes keep trying, except at suspended destinations." : "The nodes keep trying.";
+  return `${messageCount(total)}${order}. ${QUEUE_STATES[list.state] === "held" ? "Held mail waits for a release." : trying}`;
 }
 function searchNotes({ unanswered = [], problems = [], gaps = [] }) {
   return [

@@ -8,10 +8,12 @@ const IDS_AT_ONCE = 10000;  // the API's limit
 const LISTED_AT_ONCE = 1000;
 const MAIL_PREVIEWED = 50;
 const SKIPPED_AS = { quarantined: "quarantined", poison: "poison", disabled: "of a disabled login" };
+const HOLD_OF_HELD_MAIL = "Quarantined and kept mail stays so, and expires as before. The help desk can no longer release it.";
+const HOLD_NEEDS_UPGRADE = "Until the upgrade is finished, a hold does not stop the help desk from releasing quarantined or kept mail.";
 
 const isReleasable = (mail) => mail.state === "held" && mail.held_as !== "notifying";
 const helpdeskMayRelease = (mail) => ["quarantined", "kept"].includes(mail.held_as) && !mail.is_user_disabled && !mail.on_hold;
-// By the name of the route. `state` is that of the mail to which an action applies, and `allows` asks about one message.
+// By the name of the route. `state` is that of the mail that an action on all matches lists, and `allows` asks about one message.
 const MAIL_ACTIONS = {
   flush: {
     verb: "Retry", done: "retried", state: "waiting", others: "were already due, or no longer waiting",
@@ -19,8 +21,8 @@ const MAIL_ACTIONS = {
     note: "Delivery is tried again now, for all recipients that still wait.",
   },
   hold: {
-    verb: "Hold", done: "held", state: "waiting", others: "were no longer waiting",
-    allows: (mail) => may("operate") && mail.state === "waiting",
+    verb: "Hold", done: "held", state: "waiting", others: "were held already, or had left the queue",
+    allows: (mail) => may("operate") && (mail.state === "waiting" || helpdeskMayRelease(mail)),
     note: "A held message reaches none of its remaining recipients until somebody releases it.",
   },
   release: {
@@ -83,7 +85,12 @@ function drawMailActions() {
 // ---- the confirmation ----
 function askForChosen(name) {
   const messages = chosenMail(name), ids = messages.map((mail) => mail.id);
-  askToChangeMail(name, { ids, count: ids.length, shown: [disabledWarning(name, messages), previewOf(messages)], after: reportMailChange });
+  askToChangeMail(name, { ids, count: ids.length, shown: aboutMessages(name, messages), after: reportMailChange });
+}
+// Returns what a confirmation shows about messages that were chosen one by one.
+function aboutMessages(name, messages) {
+  const holdsHeldMail = name === "hold" && messages.some((mail) => mail.state === "held");
+  return [disabledWarning(name, messages), holdsHeldMail && el("p", {}, HOLD_OF_HELD_MAIL), previewOf(messages)];
 }
 async function askForMatching(name) {
   const list = mailList, filter = filterFor(list, name), asking = list.asking = {};
@@ -134,6 +141,7 @@ function askToChangeMail(name, { ids, count, filter, shown, after }) {
     run: async () => {
       const answer = await changeMail(name, ids, { filter, progress: (sent) => setText($("change-do"), `Working… ${whole(sent)} of ${whole(ids.length)}`) });
       changed += answer.changed;
+      if (answer.unmarked) return { ok: false, error: `${messageCount(changed)} ${done}. ${HOLD_NEEDS_UPGRADE}` };
       return answer.ok || !changed ? answer : { ...answer, error: `${messageCount(changed)} ${done} so far. ${errorOf(answer)}` };
     },
     after: () => after(changed >= count ? `${messageCount(changed)} ${done}.` : `${whole(changed)} of ${messageCount(count)} ${done}. The others ${others}.`),
@@ -141,13 +149,14 @@ function askToChangeMail(name, { ids, count, filter, shown, after }) {
 }
 // Sends the change in as many requests as it needs, and adds up their answers. It stops at the first that fails.
 async function changeMail(name, ids, { filter, isDryRun = false, progress = () => null }) {
-  const sum = { ok: true, changed: 0, matched: 0, skipped: {} };
+  const sum = { ok: true, changed: 0, matched: 0, unmarked: 0, skipped: {} };
   const listedWith = filter && Object.fromEntries(Object.entries(filter).map(([field, value]) => [field, ["since", "until"].includes(field) ? Number(value) : value]));
   for (let at = 0; at < ids.length; at += IDS_AT_ONCE) {
     if (at) progress(at);
     const answer = await talk(`/v1/queue/${name}`, { ids: ids.slice(at, at + IDS_AT_ONCE), listed_with: listedWith, dry_run: isDryRun });
     if (!answer.ok) return { ...answer, changed: sum.changed };
     sum.changed += answer.changed;
+    sum.unmarked += answer.unmarked ?? 0;
     sum.matched += answer.matched ?? 0;
     for (const [why, count] of Object.entries(answer.skipped_as ?? {})) sum.skipped[why] = (sum.skipped[why] ?? 0) + count;
   }

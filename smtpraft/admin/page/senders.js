@@ -46,7 +46,7 @@ function drawLogin({ login }) {
   if (!login) return;
   const said = login.isDisabled ? " is disabled. Change its password before you enable it again, under " : " is not disabled. If it is stolen, disable it first, so that no more mail comes.";
   redraw("mail-login", [
-    el("p", {}, "The login ", el("b", {}, isolated(login.name)), said, ...(login.isDisabled ? [el("a", { href: "#people" }, "People"), "."] : [])),
+    el("p", {}, "The login ", el("b", {}, isolated(login.name)), said, ...(login.isDisabled ? [el("a", { href: panelUrl("people", { q: login.name }) }, "People"), ". Lock a thief out of the mailbox too: that is done in your mail store."] : [])),
     ...(login.isDisabled ? [] : [button({ "aria-label": `Disable the login ${login.name}` }, "Disable the login…", () => askToStopLogin(login.name))]),
   ]);
 }

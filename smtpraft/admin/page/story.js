@@ -140,17 +140,19 @@ function storyActions(result) {
     const mine = story, answer = await talk(`/v1/queue/${name}`, { ids: [id] });
     if (mine === story) afterStoryAction(!answer.ok ? errorOf(answer) : answer.changed ? done : "Nothing changed: its state is another by now.");
   });
-  const confirmed = (text, name, attributes = {}) => button(attributes, text, () => askToChangeMail(name, { ids: [id], count: 1, shown: [disabledWarning(name, [result]), previewOf([result])], after: afterStoryAction }));
+  const confirmed = (text, name, attributes = {}) => button(attributes, text, () => askToChangeMail(name, { ids: [id], count: 1, shown: aboutMessages(name, [result]), after: afterStoryAction }));
   return [
     allows("delete") && confirmed("Delete…", "delete", { class: "wrong" }),
-    allows("hold") && atOnce("Hold", "hold", "Held."),
+    allows("hold") && (result.state === "held" ? confirmed("Hold…", "hold") : atOnce("Hold", "hold", "Held.")),
     allows("flush") && atOnce("Retry now", "flush", "It is tried again now.", primary),
     allows("release") && (result.is_user_disabled ? confirmed("Release…", "release") : atOnce("Release", "release", "Released.", primary)),
     may("helpdesk") && isReleasable(result) && !allows("release") && el("span", { class: "soft" }, "Only an operator can release it."),
   ].filter(Boolean);
 }
+// The focus leaves the buttons: Release takes the place of Hold, and a second Enter would send the message.
 function afterStoryAction(text) {
   setText($("message-status"), text);
+  $("message-status").focus();
   loadStory();
   if (mailList.isQueue) loadMailList();
 }

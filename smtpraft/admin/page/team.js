@@ -1,6 +1,7 @@
 // The named tokens, and the record of changes. Both need the role operate.
 
 const TEAM_EVERY_MS = 10000;
+const LIST_IN_CHANGE_CHARS_MAX = 160;  // a longer list is folded
 let tokensTurn = 0;
 let record = null;  // the changes that are shown, and where the next page begins
 
@@ -43,13 +44,17 @@ async function continueChanges() {
   if (!answer.ok) return;
   Object.assign(mine, { events: [...mine.events, ...answer.events], next: answer.next, pages: mine.pages + 1 });
   $("changes-more").hidden = !mine.next;
-  redraw("change-rows", mine.events.length ? mine.events.map(changeRow) : [emptyRow(4, mine.match ? "None with this text" : "Nothing has been changed yet")]);
+  const unfolded = new Set([...$("change-rows").querySelectorAll("details[open]")].map((list) => list.dataset.key));
+  redraw("change-rows", mine.events.length ? mine.events.map((change) => changeRow(change, unfolded)) : [emptyRow(4, mine.match ? "None with this text" : "Nothing has been changed yet")]);
 }
-function changeRow({ time, author, sudo_user, text, count, result, node }) {
+function changeRow({ time, author, sudo_user, text, count, result, node }, unfolded) {
+  const { head, list } = splitOffList(text, LIST_IN_CHANGE_CHARS_MAX), key = `${node} ${time}`;
   const more = count > 1 ? el("small", {}, ` and ${whole(count - 1)} more like it`) : null;
   const doubt = result === "unknown" ? [" ", el("span", { class: "pill warn", title: "It was asked for, and may have been done or not." }, "result unknown")] : [];
   const who = el("span", {}, isolated(author), sudo_user ? el("small", {}, " sudo by ", isolated(sudo_user)) : null);
-  return el("tr", {}, cell("", { class: "time" }, moment(time)), cell("Who", { class: "long" }, who), cell("What", { class: "long what" }, el("span", {}, isolated(text), more, ...doubt)), cell("Node", {}, node));
+  const said = [isolated(head), more, ...doubt];
+  const what = list ? el("details", { "data-key": key, open: unfolded.has(key) ? "" : null }, el("summary", {}, ...said), el("p", { class: "soft" }, isolated(list))) : el("span", {}, ...said);
+  return el("tr", {}, cell("", { class: "time" }, moment(time)), cell("Who", { class: "long" }, who), cell("What", { class: "long what" }, what), cell("Node", {}, node));
 }
 
 $("changes-more").addEventListener("click", continueChanges);
