@@ -1163,8 +1163,8 @@ def test_the_nodes_show_how_far_back_their_mailbox_copies_reach(page: Page, adop
         assert first == third == "none yet"
     finally:
         command(adopted, "config", "unset", "delivery.mailbox_copies_s")
-    until_blocking(lambda: reaches()[::2] == ["–", "–"], "the nodes without a copy report nothing")
-    assert reaches()[1] != "–", "a copy stays for its time"
+    until_blocking(lambda: reaches()[::2] == ["\N{EN DASH}"] * 2, "the nodes without a copy report nothing")
+    assert reaches()[1] != "\N{EN DASH}", "a copy stays for its time"
 
 
 def test_the_headline_shows_a_setting_without_effect(page: Page, adopted: PageCluster) -> None:
