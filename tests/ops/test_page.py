@@ -633,7 +633,7 @@ def test_the_headline_shows_an_ageing_queue_but_not_a_few_messages_for_a_dead_do
     deferred(rig)  # the routes add up, so a fifth message would be a trouble
     until_blocking(lambda: rig.ask(first, "/v1/overview")["queue"]["oldest_age_s"] > AGED_S + 1.5)
     page.wait_text("#destination-rows", "down")
-    page.wait_text("#destination-rows [href='#mail?state=waiting&domain=direct.example']", "3")
+    page.wait_text("#destination-rows [href='#mail?state=waiting&recipient=@direct.example']", "3")
     assert page.text("#verdict") == HEALTHY
     rig.store.rule = replying(dot="452 4.2.2 the mailbox is full")
     for number in range(5):
@@ -1046,7 +1046,7 @@ def test_four_troubles_and_the_figures_fit_a_laptop_and_their_advice_unfolds(
         assert page.on_screen("#troubles a") == [
             f"Show the {state} mail" for state in ("waiting", "kept", "poison", "waiting")
         ]
-        assert page.count("[data-kind=suspended] [href='#mail?state=waiting&domain=direct.example']") == 1
+        assert page.count("[data-kind=suspended] [href='#mail?state=waiting&recipient=@direct.example']") == 1
         assert page.shown("main code, .remedy") == []
         assert "smtpraft " not in page.run("document.querySelector('main').innerText")
         assert page.shown("footer button") == (["Metrics"] if role == "operate" else [])

@@ -232,6 +232,10 @@ def test_a_release_of_all_skips_what_a_release_by_filter_skips(page: Page, rig: 
     in_all_looks(page, tmp_path / "held")
     page.click("#mail-actions button", "Release all")
     page.wait_text("#change[open] .callout", "1 of a disabled login, 1 quarantined")
+    rig.ask(rig.nodes[0], "/v1/users/enable", {"name": "carl@example.org"})
+    page.click("#change-do")
+    page.wait_text("#change[open]", "this would now release more messages than were counted")
+    rig.ask(rig.nodes[0], "/v1/users/disable", {"name": "carl@example.org"})
     confirm(page, "Release 1 message?")
     assert queued(rig, "state=held") == [disabled, quarantined]
     assert changes(rig, held)[0].startswith("1 message released, of those with state held")
@@ -263,7 +267,11 @@ def test_the_mail_of_one_domain_is_retried(page: Page, rig: PageCluster, tmp_pat
     rig.relay.rule = replying(dot=BUSY)
     first, other, second = send("a@one.example"), send("b@two.example"), send("c@one.example")
     rig.relay.rule = replying()
-    for fragment in ("mail?domain=one.example", "mail?state=deferred&domain=one.example"):
+    for fragment in (
+        "mail?recipient=@one.example",
+        "mail?domain=one.example",
+        "mail?state=deferred&domain=one.example",
+    ):
         visit(page, rig, fragment)
         page.wait_text("#search-status", "2 results" if "state" not in fragment else "2 messages")
         wait_actions(page, "Retry all 2…", "Hold all 2…", "Delete all 2…")

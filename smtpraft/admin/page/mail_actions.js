@@ -9,6 +9,7 @@ const LISTED_AT_ONCE = 1000;
 const MAIL_PREVIEWED = 50;
 const SKIPPED_AS = { quarantined: "quarantined", poison: "poison", disabled: "of a disabled login" };
 const HOLD_OF_HELD_MAIL = "Quarantined and kept mail stays so, and expires as before. The help desk can no longer release it.";
+const MORE_THAN_CONFIRMED = "Stopped: this would now release more messages than were counted. Cancel, and begin again.";
 const HOLD_NEEDS_UPGRADE = "Until the upgrade is finished, a hold does not stop the help desk from releasing quarantined or kept mail.";
 
 const isReleasable = (mail) => mail.state === "held" && mail.held_as !== "notifying";
@@ -37,6 +38,7 @@ const MAIL_ACTIONS = {
   },
 };
 const isSelectable = (mail) => Object.values(MAIL_ACTIONS).some((action) => action.allows(mail));
+const countToChange = (dryRun) => Object.values(dryRun.skipped).reduce((left, skipped) => left - skipped, dryRun.matched);
 const messageCount = (count) => counted(count, "message", "messages");
 
 // ---- the selection ----
@@ -100,7 +102,7 @@ async function askForMatching(name) {
   const tried = listed.ok && name === "release" && isWanted() ? await changeMail(name, ids, { filter, isDryRun: true }) : { ok: true, matched: ids?.length, skipped: {} };
   if (!isWanted()) { if (list === mailList && list.asking === asking) setText($("mail-outcome"), ""); return; }
   if (!listed.ok || !tried.ok) { reportMail(errorOf(listed.ok ? tried : listed), "bad"); return; }
-  const skipped = Object.entries(tried.skipped), skippedCount = skipped.reduce((sum, [, count]) => sum + count, 0), count = tried.matched - skippedCount;
+  const skipped = Object.entries(tried.skipped), count = countToChange(tried), skippedCount = tried.matched - count;
   const skippedText = skippedCount ? `Skipped, and still held: ${skipped.map(([why, some]) => `${whole(some)} ${SKIPPED_AS[why] ?? why}`).join(", ")}. To release such mail, select it, or list it by its own state or login.` : "";
   if (!count) { reportMail(`There is nothing to ${MAIL_ACTIONS[name].verb.toLowerCase()}. ${skippedText}`, "warn"); return; }
   setText($("mail-outcome"), "");
@@ -139,6 +141,11 @@ function askToChangeMail(name, { ids, count, filter, shown, after }) {
   askToChange({
     title: `${verb} ${messageCount(count)}?`, note, button: `${verb} ${messageCount(count)}`, shown: [el("div", { class: "stack", "data-action": name }, ...shown.filter(Boolean))],
     run: async () => {
+      if (name === "release" && filter) {  // `ids` has the skipped messages too, and their login may have been enabled meanwhile
+        const tried = await changeMail(name, ids, { filter, isDryRun: true });
+        if (!tried.ok) return tried;
+        if (changed + countToChange(tried) > count) return { ok: false, error: MORE_THAN_CONFIRMED };
+      }
       const answer = await changeMail(name, ids, { filter, progress: (sent) => setText($("change-do"), `Working… ${whole(sent)} of ${whole(ids.length)}`) });
       changed += answer.changed;
       if (answer.unmarked) return { ok: false, error: `${messageCount(changed)} ${done}. ${HOLD_NEEDS_UPGRADE}` };

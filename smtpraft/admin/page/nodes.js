@@ -58,13 +58,15 @@ function drawDestinations({ destinations, health, queue }) {
 }
 // A route by MX records has one destination for each domain: `mx:DOMAIN`. Returns "" for any other destination.
 const domainOfDestination = (name) => (name.startsWith("mx:") ? name.slice("mx:".length) : "");
+// Not the filter `domain`: that matches the mail from the domain too, and "Delete all" would then reach that mail.
+const mailTo = (domain) => (domain ? { recipient: `@${domain}` } : {});
 
 function destinationRow({ name, down, suspended, next_try: nextTry, waiting, connections = 0, oldest_age_s: age, returned, reply }) {
   const domain = domainOfDestination(name);
-  const count = (number, state) => (number && domain ? el("a", { href: mailUrl({ state, domain }), "aria-label": `${number} ${state}: ${domain}` }, whole(number)) : number === undefined ? "–" : whole(number));
+  const count = (number, state) => (number && domain ? el("a", { href: mailUrl({ state, ...mailTo(domain) }), "aria-label": `${number} ${state}: ${domain}` }, whole(number)) : number === undefined ? "–" : whole(number));
   const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null, reason = suspended || down || reply;
   return el("tr", { "data-destination": name },
-    cell("", { class: "long name" }, el("span", {}, el("b", {}, domain ? el("a", { href: mailUrl({ domain }) }, isolated(domain)) : isolated(name)), " ", state)),
+    cell("", { class: "long name" }, el("span", {}, el("b", {}, domain ? el("a", { href: mailUrl(mailTo(domain)) }, isolated(domain)) : isolated(name)), " ", state)),
     cell("Waiting", { class: "num" }, count(waiting, "waiting")), cell("Oldest", { class: "num" }, span(age)),
     cell("Connections", { class: "num" }, whole(connections)), cell("Returned in 12 h", { class: "num" }, count(returned, "returned")),
     cell("Reason", { class: "long" }, el("div", {}, el("p", { class: "reason", title: reason || null }, reason ? isolated(reason) : "–"),

@@ -49,7 +49,7 @@ function troubleItem(trouble, { key, isUnfolded, isHeadline }) {
   // With its request in an attribute, a button is replaced when that changes.
   const buttons = (may("operate") ? actions : []).map((action) => button({ "data-request": JSON.stringify(action.body) }, action.label, () => askToRemedy(action)));
   const domain = actions.length === 1 && domainOfDestination(actions[0].body.destination ?? "");
-  const links = states.map((state) => el("a", { class: "more", href: mailUrl(domain ? { state, domain } : { state }) }, `Show the ${state} mail`));
+  const links = states.map((state) => el("a", { class: "more", href: mailUrl({ state, ...mailTo(domain) }) }, `Show the ${state} mail`));
   const fitInLine = buttons.length <= BUTTONS_IN_LINE_MAX;
   return el("li", { class: TONES[level], "data-kind": kind, "data-key": key },
     el("details", { open: isUnfolded ? "" : null },
