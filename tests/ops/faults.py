@@ -168,7 +168,7 @@ FAULTS: Final = {
     "ACME cannot validate a name": Fault(
         _edited("mx2", r's/^names = \[/&"typo.example.org", /', reloads=True),
         "WARNING certificate mx2 cannot renew its certificate",
-        "each address of the name in DNS must lead to a running node",
+        "publish an A or AAAA record for the name",
         also=("WARNING settings The nodes have different settings. acme.names differs: mx2",),
     ),
 }
