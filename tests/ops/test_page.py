@@ -60,6 +60,7 @@ def page(tab: Page, rig: PageCluster) -> Iterator[Page]:
     for server in (rig.store, rig.relay):
         server.rule = replying()
     rig.ask(rig.nodes[0], "/v1/queue/delete", {"all": True})
+    rig.ask(rig.nodes[0], "/v1/queue/flush", {"all": True})  # returned mail would count in the next test's troubles
     assert [text for text in tab.complaints if not re.search(r"status of (40[0139]|422)|net::ERR_", text)] == []
     assert tab.run("window.hacked") is None
     assert tab.dialogs == 0
