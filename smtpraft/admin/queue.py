@@ -381,8 +381,8 @@ class QueueHandlers(Handlers):
             return sum(reason in MARKABLE for reason, _ in reasons.values())
         wanted = _ALL if body.filter is UNSET else await self._for_queue(_filter_of(body.filter))
         count = 0
-        for state in ("quarantined", "kept"):
-            if wanted.state in ("", "held", state):
+        for state in MARKABLE:
+            if state in STATES_IN_QUEUE and wanted.state in ("", "held", state):
                 async for numbers, _ in self._select(replace(wanted, state=state), 0, NUMBER_END):
                     count += len(numbers)
         return count

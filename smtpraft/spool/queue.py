@@ -92,6 +92,7 @@ from smtpraft.spool.kept import KEPT_BYTES_MAX, KEPT_MESSAGES_MAX
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.records import Space, change_record, change_records, disabled_logins, marked_keys
+from smtpraft.spool.selection import MARKABLE, hold_reason
 from smtpraft.spool.types import (
     LOOP_STATUS,
     NUMBER_END,
@@ -670,8 +671,8 @@ class Queue:
 
     def _mark_on_hold(self, message: QueuedMessage) -> bool:
         """Set `FLAG_ON_HOLD` on a held message that the help desk could release. Return True if the message changed."""
-        takes_mark = message.is_quarantined or message.held in (HELD_AS_KEPT, HELD_AS_NOTIFYING)
-        if not takes_mark or message.flags & FLAG_ON_HOLD:
+        reason = hold_reason(message.held, message.is_quarantined, message.auth, self.disabled_logins)
+        if reason not in MARKABLE or message.flags & FLAG_ON_HOLD:
             return False
         message.flags |= FLAG_ON_HOLD
         self._change(message, ())

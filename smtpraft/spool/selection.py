@@ -50,7 +50,10 @@ _STATE_CONDITIONS: Final = {
 }
 _HELD_AS: Final = {HELD_AS_POISON: "poison", HELD_AS_NOTIFYING: "notifying", HELD_AS_KEPT: "kept"}
 MARKABLE: Final = ("quarantined", "kept", "notifying")
-"""The values of `held_as` that a hold leaves as they are. Such a message gets `commands.FLAG_ON_HOLD` instead."""
+"""The values of `held_as` that a hold leaves as they are. Such a message gets `commands.FLAG_ON_HOLD` instead.
+
+The state machine reads this list, so a change of it needs a new level.
+"""
 STATES_IN_QUEUE: Final = tuple(_STATE_CONDITIONS)
 _OPEN_STATES: Final = ", ".join(str(number) for number, state in enumerate(STATES) if not state.final)
 _decode_extras: Final = msgspec.msgpack.Decoder(Extras).decode
