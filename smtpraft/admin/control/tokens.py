@@ -130,7 +130,7 @@ class TokenHandlers(Handlers):
         except KeyConflict:
             raise ApiError(409, f"the token {body.name} exists: revoke it, or choose another name", "exists") from None
         except LevelTooLow as error:
-            text = str(error) if body.expires is None else f"no token was made, because none can expire yet: {error}"
+            text = str(error) if body.expires is None else f"no token was made: tokens cannot expire yet; {error}"
             raise ApiError(409, text, "older-release") from None
         unconfirmed = await self.catch_up_all()
         warnings = []

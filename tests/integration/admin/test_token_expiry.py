@@ -143,7 +143,7 @@ async def test_below_its_level_no_token_can_expire(tmp_path: Path, monkeypatch: 
     async with site(tmp_path) as it:
         monkeypatch.setattr(it.node.mail.records, "_level", lambda: Feature.TOKEN_EXPIRY - 1)
         status, refusal = await ask(it.socket, "/v1/tokens/add", {"name": "ann", "role": "read", "expires": END})
-        assert (status, refusal["code"], "none can expire yet" in refusal["error"]) == (409, "older-release", True)
+        assert (status, refusal["code"], "tokens cannot expire yet" in refusal["error"]) == (409, "older-release", True)
         await it.token("bob", "read")
         assert [each["name"] for each in (await it.ask("/v1/tokens"))[1]["tokens"]] == ["bob"]
 
