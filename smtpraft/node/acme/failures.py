@@ -89,8 +89,9 @@ def challenge_problem(by_name: Mapping[str, Problem]) -> str:
     reasons = [f"{name}: {_TOKEN_PATH.sub('/...', str(problem))}" for name, problem in others.items()]
     remedies = [_remedy(problem, _CHALLENGE_REMEDIES) or _HTTP_REMEDY for problem in others.values()]
     if unpublished:
-        reasons.insert(0, f"{', '.join(unpublished)}: it finds no address in DNS")
+        reasons.insert(0, f"{', '.join(unpublished)}: it found no address in DNS")
         remedies.insert(0, _CHALLENGE_REMEDIES["dns"])
+        remedies.append("if DNS has the address by now, the node orders again within a minute")
     return f"the authority could not validate {quoted('; '.join(reasons))}; {'; '.join(dict.fromkeys(remedies))}"
 
 

@@ -132,7 +132,7 @@ async def test_each_failure_of_an_order_has_its_kind_and_remedy(
 
             await fails(FailureKind.UNREACHABLE, "set acme.ca_file", request, authorities="")
             await fails(FailureKind.REFUSED, "correct acme.contact", request, contact="@")
-            unpublished = f"could not validate {SHARED_NAME}: it finds no address in DNS; publish"
+            unpublished = f"could not validate {SHARED_NAME}: it found no address in DNS; publish"
             await fails(FailureKind.CHALLENGE, unpublished, request, contact="a@example.org")
             names.add(Zone(DOMAIN, "mail A 127.0.0.1", {}, lambda line: None))
             issued = await order(request, contact="b@example.org")

@@ -25,8 +25,9 @@ def problem(code: str, detail: str, name: str = "mx1.example.org") -> Problem:
 )
 def test_names_without_an_address_share_one_reason(code: str, detail: str) -> None:
     assert challenge_problem({name: problem(code, detail, name) for name in ("mx1.example", "mail.example")}) == (
-        "the authority could not validate mx1.example, mail.example: it finds no address in DNS; "
-        "publish an A or AAAA record for the name; `smtpraft dns` lists the records"
+        "the authority could not validate mx1.example, mail.example: it found no address in DNS; "
+        "publish an A or AAAA record for the name; `smtpraft dns` lists the records; "
+        "if DNS has the address by now, the node orders again within a minute"
     )
 
 
@@ -43,6 +44,6 @@ def test_each_cause_keeps_its_remedy_and_no_url_its_token() -> None:
         }
     )
     assert "mx1.example.org: connection: Fetching http://mx1.example.org:80/...: Timeout during connect" in text
-    assert "mail.example.org: it finds no address" in text
+    assert "mail.example.org: it found no address" in text
     assert "publish an A or AAAA record" in text
     assert "port 80 must be open" in text
