@@ -210,11 +210,16 @@ class _Newcomer:
         if self._node in voters:
             return f"{self._node} has joined. The voters are {', '.join(voters)}."
         others = [node for node in self._members if node not in (self._node, *voters)]
-        step = f"Start {others[0]} if it is stopped" if others else "Join a third machine (`smtpraft member invite`)"
+        if others:
+            step = f"Start {others[0]} if it is stopped: both then become voters by themselves."
+        else:
+            step = (
+                "Join a third machine: both then become voters by themselves. Use the other invitation that `init`\n"
+                "printed, or make a new invitation with `smtpraft member invite`."
+            )
         return (
             f"{self._node} has joined as a learner: it takes mail, but has no vote yet, because two voters stop when\n"
-            f"either fails. Until a third node has caught up, the cluster depends on {voters[0]} and its disk.\n"
-            f"{step}: both then become voters by themselves."
+            f"either fails. Until a third node has caught up, the cluster depends on {voters[0]} and its disk.\n{step}"
         )
 
     def _get(self, path: str) -> dict[str, Any]:

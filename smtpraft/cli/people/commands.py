@@ -32,7 +32,8 @@ def add_user(client: ApiClient, arguments: Namespace) -> int:
     if arguments.no_password:
         lines = [f"{name} is added. Make a password for each program: smtpraft user app add {name} LABEL"]
     else:
-        lines = [f"{name} can log in, on all nodes.", *_submission(facts, "the one you gave")]
+        state = "can log in" if facts["submission"]["ports"] else "is added"
+        lines = [f"{name} {state}, on all nodes.", *_submission(facts, "the one you gave")]
     return show(arguments.write_out, facts, *lines)
 
 

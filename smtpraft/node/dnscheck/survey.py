@@ -199,7 +199,10 @@ def _hints(
     if not wanted and sends_mail(config):
         yield no_domain_advice(key_command)
     elif not wanted:
-        yield "the configuration names no domain: set smtp.local_domains, or name one, as in `smtpraft dns example.org`"
+        yield (
+            "the configuration names no domain and has no route to `mx:`, so there is no record to check. That is "
+            "right for a cluster that passes all mail to a relay. To check a domain, name it: `smtpraft dns DOMAIN`"
+        )
     if config.smtp.local_domains and not _is_open(config):
         yield "smtp.listen has only loopback addresses: the node cannot receive outside mail, so no MX record is listed"
     if wanted and not sends_mail(config):

@@ -39,8 +39,8 @@ OUTSIDE: Final = ("example.com", "example.net", "example.org")  # RFC 2606: nobo
 _NEEDS_LOGIN: Final = re.compile(r"authenticat|log ?in|STARTTLS", re.IGNORECASE)
 _ABOUT_ACCESS: Final = re.compile(r"denied|prohibit|not (permitted|allowed|authori[sz]ed)", re.IGNORECASE)
 _CUT_DOMAIN: Final = (
-    "if it has such mailboxes, it may look them up without their domain, as Dovecot on Debian 13 does: remove "
-    "auth_username_format from /etc/dovecot/conf.d/20-lmtp.conf there, and reload it"
+    "if the mailboxes exist, the store may look them up without their domain, as Dovecot on Debian 13 does: "
+    "remove auth_username_format from /etc/dovecot/conf.d/20-lmtp.conf there, and reload it"
 )
 
 
@@ -338,7 +338,7 @@ def _knows_nobody(
         return
     remedy = "create the mailboxes there, or correct smtp.postmaster"
     if server.transport is RouteKind.LMTP:
-        remedy = f"{_CUT_DOMAIN}; otherwise {remedy}"
+        remedy = f"{remedy}; {_CUT_DOMAIN}"
     names = _some([each.recipient for each in refused])
     yield (critical if people.is_complete else warning)(
         f"the mail store {server} knows none of the addresses that must exist, such as {names}: {_reply(answer)}; "

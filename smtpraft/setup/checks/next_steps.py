@@ -38,8 +38,9 @@ def what_is_left(client: ApiClient, config: Config, addresses: Sequence[str], *,
     identities = _get(client, "/v1/identities")
     found = _surveyed(config, identities, _get(client, "/v1/certificates"), addresses)
     steps = ["DNS does not answer: check it later with `smtpraft dns`"] if found is None else _dns_steps(found)
-    if steps and found and len(identities.get("nodes", ())) < 3:
-        steps.append("Records can stay if a machine that you are about to join takes them over")
+    is_any_wrong = found is not None and any(record.state is RecordState.DIFFERENT for record in found.records)
+    if is_any_wrong and len(identities.get("nodes", ())) < 3:
+        steps.append("If a record above names a machine that has yet to join, keep that part of the record")
     is_dns_right = found is not None and all(
         record.state is RecordState.RIGHT for record in found.records if record.type in ("A", "AAAA")
     )

@@ -28,6 +28,9 @@ def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | N
     records = [record for record in records if record not in spf]
     if keys is None:
         records = [record for record in records if record.type != "TXT" or record.name == node.hostname]
+    if all(record.type in ("A", "AAAA") for record in records):  # as on a relay cluster
+        head = "Add these DNS records, if they are not there yet."
+    elif keys is None or all(record.name == node.hostname or record.type == "PTR" for record in records):
         head = "Add these DNS records, if they are not there yet. `smtpraft dns` checks them."
     else:
         head = (

@@ -292,6 +292,7 @@ async def test_a_change_at_one_node_applies_at_the_others(
         status, output, _ = await typed(capsys, *add, *first)
         assert status == 0
         assert f"Login     {ANN}" in output
+        assert ("can log in" in output) != ("No port accepts logins" in output)
         status, output, _ = await typed(capsys, "user", "list", *third)
         assert output.splitlines()[1].split()[:3] == [ANN, "yes", "-"]
         status, _, errors = await typed(capsys, *add, *third)

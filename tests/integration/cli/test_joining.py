@@ -60,6 +60,7 @@ async def test_an_invitation_admits_its_first_machine_and_nobody_else(machines: 
     with contextlib.closing(await machines.open_store()):
         output = await machines.join(2, first)
     assert "mx2 has joined as a learner" in output
+    assert "the other invitation that `init`" in output
     assert "was used already, by mx2" in await machines.refused(first)
     for name in ("secret", "admin-token"):
         assert (machines.folder(2) / name).read_bytes() == (machines.folder(1) / name).read_bytes()

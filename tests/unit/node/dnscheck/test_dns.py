@@ -357,6 +357,7 @@ async def test_a_relay_that_delivers_by_mx_without_a_domain_is_told_to_sign(
     warnings = [each.text for each in findings if each.level is CheckLevel.WARNING]
     assert ["`smtpraft dkim new DOMAIN`" in text and text in found.hints for text in warnings] == [True] * is_warned
     assert CheckLevel.OK not in [each.level for each in findings]
+    assert any("right for a cluster that passes all mail to a relay" in hint for hint in found.hints) != is_warned
 
 
 SHOWN = {node: [Certificate(("mx.test", "mail.example.org"), "aa" * 32, "bb" * 32)] for node in "ab"}

@@ -57,7 +57,7 @@ async def lines(sink: Sink, config: Callable[[str], Config], *arguments: Any) ->
             "OK",
             ANN,
         ),
-        (knowing(), ANN, KnownAddresses(), "", "CRITICAL", f"such as {ANN}: {NO_USER}; if it has such mailboxes"),
+        (knowing(), ANN, KnownAddresses(), "", "CRITICAL", f"such as {ANN}: {NO_USER}; create the mailboxes there"),
         (knowing(), "far@example.com", KnownAddresses([BOB]), "", "CRITICAL", "20-lmtp.conf"),
         (knowing(), ANN, KnownAddresses(is_complete=False), "", "WARNING", "may be one of the aliases"),
         (knowing(), "far@example.com", KnownAddresses(), "", "UNKNOWN", "name one with --to"),

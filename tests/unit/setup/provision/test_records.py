@@ -23,3 +23,16 @@ def test_the_spf_record_of_a_domain_is_left_to_one_later_command(
     assert "this node is ip4:203.0.113.1 ip6:2001:db8::1." in printed
     assert "once, when the last node runs: `smtpraft dns`" in printed
     assert ("_dmarc.example.org" in printed) == (keys is not None)
+
+
+@pytest.mark.parametrize(("to", "is_checked"), [("smtp://relay.example.net", False), ("mx:", True)])
+def test_a_cluster_without_a_domain_is_not_told_of_a_domains_records(
+    capsys: pytest.CaptureFixture[str], to: str, is_checked: bool
+) -> None:
+    smtp = SmtpSettings(listen=["0.0.0.0:25"], hostname="mx1.example.org")
+    config = Config(smtp=smtp, delivery=DeliverySettings([RouteSettings("*", to)]))
+    print_records(config, PlannedNode("mx1", "mx1.example.org", ("203.0.113.1",)), {})
+    printed = capsys.readouterr().out
+    assert "mx1.example.org. IN A 203.0.113.1" in printed
+    assert "DMARC" not in printed
+    assert ("`smtpraft dns` checks them" in printed) == is_checked
