@@ -204,7 +204,7 @@ def _later_mail(report: dict[str, object]) -> Iterator[str]:
         )
         return
     if isinstance(lost_logs, list):
-        why = f"Only the Raft logs of {', '.join(lost_logs)} had them, and those are missing or damaged"
+        why = f"Only the Raft logs of {', '.join(lost_logs)} can have them, and those are missing, damaged or outdated"
     else:
         why = "The list of voters is lost; there are no such messages if more than half of the Raft logs are intact"
     yield f"POSSIBLY LOST: acknowledged messages with ids from {first} on. {why}. The clients' logs may name some."

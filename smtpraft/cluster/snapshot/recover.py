@@ -46,10 +46,21 @@ from smtpraft.cluster.snapshot.format import ID_BYTES, SnapshotInfo, encode_file
 from smtpraft.cluster.snapshot.histories import KnownHistory, are_seen_to_agree, grouped
 from smtpraft.cluster.snapshot.snapshots import begin_at, restart_log
 from smtpraft.cluster.state.applier import Applier, Batch
+from smtpraft.cluster.state.members import Members
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import ConfState
 from smtpraft.errors import SmtpRaftError
-from smtpraft.storage import IdentityMismatch, IdentityRecord, RealDisk, Wal, WalCorrupt, WalForeign, read_facts
+from smtpraft.storage import (
+    IdentityMismatch,
+    IdentityRecord,
+    MemberStatus,
+    RealDisk,
+    Wal,
+    WalCorrupt,
+    WalForeign,
+    read_facts,
+)
+from smtpraft.storage.hard_state_copy import Promises
 from smtpraft.storage.segments.segment import (
     CLUSTER_ID_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -128,8 +139,11 @@ class _Copy:
     """The opened copy of a data directory."""
 
     found: Survivor
+    identity: IdentityRecord
     machine: Salvageable = field(init=False)
     wal: Wal | None = None
+    has_promises: bool = False
+    """True if it had a readable `promises` file. Without that file, the log may have lost its end unnoticed."""
     entries: fastlog.Log = field(default_factory=fastlog.Log)
     confirmed_index: int = 0
     """The log's entries up to here are known to be the committed ones."""
@@ -153,6 +167,12 @@ class _Copy:
     @property
     def history(self) -> KnownHistory:
         return KnownHistory(self.entries, self.read, self.confirmed_index, self.found.applied_index, self.state_stamp)
+
+    def is_of_member(self, members: Members) -> bool:
+        """False if its node has been removed, or has gone on with another directory."""
+        member = members.by_id.get(NodeId(self.identity.node_id))
+        is_replaced = member is not None and member.incarnation not in (0, self.identity.incarnation)
+        return not is_replaced and self.identity.standing not in (MemberStatus.REMOVED, MemberStatus.COPY)
 
     def read(self, first: int, last: int) -> bytes:
         assert self.wal is not None, "a log with entries is open"
@@ -274,18 +294,24 @@ class Salvage:
 
     def lost_logs(self) -> list[NodeId] | None:
         """Return the voters without an intact log, or None if the list of voters is lost. Raises as `base`."""
-        if not _applier_of(self._saved).members.founded or self.gaps:  # a gap may have changed the members
+        members = _applier_of(self._saved).members
+        if not members.founded or self.gaps:  # a gap may have changed the members
             return None
-        intact = {each.found.node_id for each in self._with_intact_log()}
-        return [node for node in self.base().voters if node not in intact]
+        intact = {each.found.node_id for each in self._with_intact_log(members) if each.has_promises}
+        voters = dict.fromkeys((*members.conf_state.voters, *members.conf_state.voters_outgoing))
+        return [node for node in voters if node not in intact]
 
     def may_lack_later_entries(self) -> bool:
         """True if the lost logs may have had committed entries that no survivor has. Raises as `base`.
 
-        A committed entry is in the logs of a majority, and any two majorities share a node.
+        A committed entry is in the logs of a majority, and any two majorities share a node. During a change of the
+        voters, a majority of either the old or the new voters may have committed it.
         """
-        lost = self.lost_logs()
-        return lost is None or 2 * len(lost) >= len(self.base().voters)
+        if (lost := self.lost_logs()) is None:
+            return True
+        conf_state = _applier_of(self._saved).members.conf_state
+        groups = filter(None, (conf_state.voters, conf_state.voters_outgoing))
+        return any(2 * len(set(lost) & set(voters)) >= len(voters) for voters in groups)
 
     def _used(self) -> list[tuple[_Copy, range]]:
         assert self._saved is not None  # which fills `_pieces`
@@ -326,7 +352,7 @@ class Salvage:
         voters = members.conf_state.voters if members.founded else state.found.voters
         for each in (state, *(log for log, _ in self._pieces)):
             each.found.voters = voters
-        here = [node for node in voters if node in self._able_to_start()]
+        here = [node for node in voters if node in self._able_to_start(members)]
         # A sole voter cannot know whether the cluster has grown since, and gone on without it.
         if len(voters) > 1 and len(here) > len(voters) // 2:
             raise CannotRecover(
@@ -368,15 +394,15 @@ class Salvage:
         machine.apply([Skipped(gap[-1], log.entries.term(gap[-1]), 0, 0)], sessions.encode())
         _reopen(state, _applier_of(state))
 
-    def _able_to_start(self) -> set[str]:
+    def _able_to_start(self, members: Members) -> set[str]:
         """Return the nodes that would vote if they were started, and that have a state or would get one."""
-        sound = self._with_intact_log()
+        sound = self._with_intact_log(members)
         reach = max((each.found.commit_index for each in sound if each.is_whole), default=-1)
         return {each.found.node_id for each in sound if each.entries.prev_index <= reach}
 
-    def _with_intact_log(self) -> list[_Copy]:
+    def _with_intact_log(self, members: Members) -> list[_Copy]:
         intact = [each for each in self._copies if each.found.last_index and not each.found.damage]
-        return [each for each in intact if each.found.directory not in self._barred]
+        return [each for each in intact if each.found.directory not in self._barred and each.is_of_member(members)]
 
     # ---- inspecting -------------------------------------------------------------------------------------------------
 
@@ -389,7 +415,7 @@ class Salvage:
             return
         found.voters = tuple(sorted(map(NodeId, facts.founders), key=node_order))
         shutil.copytree(source, directory, ignore=_left_out)
-        copy = _Copy(found)
+        copy = _Copy(found, facts)
         copy.machine = self._make_machine(directory, NodeId(facts.node_id), lambda index: self._command(copy, index))
         self._copies.append(copy)
         abstain_term = _open_log(copy, directory, facts)
@@ -559,6 +585,9 @@ def _open_log(copy: _Copy, directory: str, facts: IdentityRecord) -> int:
     if isinstance(pending, MarkDamaged):  # the log may not belong to the state
         found.damage = str(pending)
         return 0
+    promises = Promises.open(disk, directory)  # before the log, which would write the file anew
+    copy.has_promises = promises.current is not None
+    promises.close()
     try:
         wal, recovery = Wal.open(
             disk,

@@ -8,6 +8,7 @@ import shlex
 import shutil
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import apsw
@@ -79,6 +80,7 @@ def node_directory(
     for index in range(compacted + 1, len(entries) + 1):
         wal.write([spans[index - 1]], index, index, HardState(term, "", min(commit, index)))
     wal.close()
+    identity.note(replace(identity.facts, incarnation=1 << 40 | VOTERS.index(NodeId(node))))  # as in `FOUND`
     identity.record(MemberStatus.ADMITTED)
     identity.close()
     if applied:
@@ -345,7 +347,28 @@ def test_a_directory_without_its_log_is_no_witness(tmp_path: Path, capsys: pytes
         delete(directory, "wal")
     said = dry_run(tmp_path, capsys, *directories)
     assert f"POSSIBLY LOST: acknowledged messages with ids from {message_id(8)} on" in said
-    assert "Only the Raft logs of n3, n4, n5 had them" in said
+    assert "Only the Raft logs of n3, n4, n5 can have them" in said
+
+
+@pytest.mark.parametrize(
+    "change", [{"standing": MemberStatus.REMOVED}, {"standing": MemberStatus.COPY}, {"incarnation": 77}], ids=str
+)
+def test_a_former_directory_of_a_voter_is_no_witness(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], change: dict[str, object]
+) -> None:
+    """Nor does it complete a majority that could be started."""
+    directories = majority(tmp_path)
+    with closing(Identity.open(directories[2], cluster_id=CLUSTER, node_id="n3", election="raft")) as identity:
+        identity.note(replace(identity.facts, **change))
+    assert re.search("POSSIBLY LOST: .* logs of n3, n4, n5 can", dry_run(tmp_path, capsys, *directories))
+
+
+def test_a_log_without_its_promises_may_have_lost_its_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    directories = majority(tmp_path)
+    for directory in directories:
+        SpoolDamaged(f"{directory}/spool/queue.db", "an operator asked for it").put_aside()
+    delete(directories[2], "promises")
+    assert re.search("POSSIBLY LOST: .* logs of n3, n4, n5 can", dry_run(tmp_path, capsys, *directories))
 
 
 def test_without_the_list_of_voters_no_logs_are_a_majority(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
