@@ -27,7 +27,6 @@ from smtpraft.protocols.tls.groups import restrict
 from smtpraft.protocols.tls.layer import OLD_CIPHERS, shared_buffer
 from smtpraft.protocols.tls.threads import HANDSHAKE_THREADS, HandshakeThreads
 from smtpraft.runtime.cache import put_bounded
-from smtpraft.runtime.keyfiles.pem import VERIFY_FLAGS
 from smtpraft.runtime.turns import LoopBudget
 
 log = logging.getLogger(__name__)
@@ -182,7 +181,9 @@ def has_trusted_roots() -> bool:
 def _bare_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False  # we check names ourselves, because several may be acceptable
-    context.verify_flags = VERIFY_FLAGS
+    # Set explicitly, because Python 3.13 has other defaults: STRICT rejects certificates that 3.11 accepts, and
+    # PARTIAL_CHAIN ends a chain at a trusted intermediate certificate, which skips the root's name constraints.
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST
     context.options |= ssl.OP_NO_RENEGOTIATION
     return context
 

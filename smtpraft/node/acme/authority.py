@@ -54,7 +54,7 @@ class ErrorResponse(Exception):
 
 
 class _VerifyingAdapter(HTTPAdapter):
-    """Verifies servers with `VERIFY_FLAGS`. requests loads the roots into the context."""
+    """Verifies servers with `VERIFY_FLAGS`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -67,6 +67,17 @@ class _VerifyingAdapter(HTTPAdapter):
         """Give each pool of connections our context, also one that leads through a proxy."""
         host, pool = super().build_connection_pool_key_attributes(*args, **kwargs)
         return host, {**pool, "ssl_context": self._context}
+
+    def cert_verify(self, conn: Any, url: str, verify: bool | str, cert: Any) -> None:
+        """Load the roots now: urllib3 does not load them into the context for a proxy."""
+        super().cert_verify(conn, url, verify, cert)
+        self._context.load_verify_locations(conn.ca_certs, conn.ca_cert_dir)
+
+    def proxy_manager_for(self, proxy: str, **options: Any) -> Any:
+        """Verify a proxy at an `https://` URL like a server."""
+        if proxy.lower().startswith("https:"):
+            options["proxy_ssl_context"] = self._context
+        return super().proxy_manager_for(proxy, **options)
 
 
 class Authority(client.ClientNetwork):

@@ -25,7 +25,7 @@ from smtpraft.runtime.keyfiles.der import fields_of
 from smtpraft.runtime.keyfiles.files import UnusableFile, as_utf8, read_file
 
 VERIFY_FLAGS: Final = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
-"""How each of our TLS clients verifies a server's chain, in place of Python's default, which differs by version.
+"""How the commands and ACME verify a server's chain, in place of Python's default, which differs by version.
 
 Each trusted certificate may end a chain, also an intermediate one. VERIFY_X509_STRICT, the default from Python 3.13, is
 off: it refuses an authority without the extension keyUsage, as `openssl req -x509` makes it.

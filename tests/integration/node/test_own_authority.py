@@ -93,11 +93,29 @@ CLIENTS: Final = ("--cacert", "command with SSL_CERT_FILE", "acme.ca_file", "del
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-@pytest.mark.parametrize("trusted", ["root", "intermediate"])
-def test_a_home_made_authority_is_trusted(
-    files: Path, port: int, monkeypatch: pytest.MonkeyPatch, client: str, trusted: str
+def test_a_home_made_authority_is_trusted(files: Path, port: int, monkeypatch: pytest.MonkeyPatch, client: str) -> None:
+    connect(client, port, files / "root.pem", monkeypatch)
+
+
+@pytest.mark.parametrize("client", [client for client in CLIENTS if client != "delivery"])
+def test_an_intermediate_certificate_is_enough(
+    files: Path, port: int, monkeypatch: pytest.MonkeyPatch, client: str
 ) -> None:
-    connect(client, port, files / f"{trusted}.pem", monkeypatch)
+    connect(client, port, files / "intermediate.pem", monkeypatch)
+
+
+def test_delivery_follows_a_chain_to_its_root(files: Path, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The root may limit the names for which the intermediate certificate can sign."""
+    with pytest.raises(ssl.SSLCertVerificationError, match="issuer"):
+        connect("delivery", port, files / "intermediate.pem", monkeypatch)
+
+
+def test_acme_trusts_the_authority_also_at_a_proxy_with_tls(files: Path, port: int) -> None:
+    """The server is no proxy, but its refusal comes inside TLS."""
+    authority = Authority("", str(files / "root.pem"))
+    authority.session.trust_env, authority.session.proxies = False, {"https": f"https://127.0.0.1:{port}"}
+    with authority.session, pytest.raises(requests.exceptions.ProxyError, match="501"):
+        authority.session.get(f"https://127.0.0.1:{port}/", verify=authority.verify_ssl)
 
 
 @pytest.mark.parametrize("client", CLIENTS)
