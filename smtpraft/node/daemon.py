@@ -244,7 +244,6 @@ class Daemon:
         self.machine = SpoolMachine(str(database), node_id)
         try:
             hold = hold_level.read(self.data_dir)
-            hold_level.check_routes(self.config.delivery.routes, hold)
             self._options = dataclasses.replace(node_options(config, self._secret), hold_level=hold)
             self.node = Node(self._options, self.machine)
             self._certificates.prepare_acme(config, self.node, self._member_ids)
@@ -392,6 +391,7 @@ class Daemon:
         parts.push_async_callback(self._stop_node)
         with exits.listening("cluster.listen", config.cluster.listen):
             await self.node.start()
+        hold_level.check_routes(config.delivery.routes, self._options.hold_level, self.node.level)
         self.history.keeper.start()
         logs.configure(logs.level_now(), config.log.format, self.mail.view.get_log_prefix)
         parts.callback(self._sandbox.close)

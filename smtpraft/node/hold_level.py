@@ -52,13 +52,13 @@ def read(data_dir: str) -> int | None:
     return _LEVELS[text]
 
 
-def check_routes(routes: Iterable[RouteSettings], hold: int | None) -> None:
-    """Raise ConfigError if `hold` names a level that is too low for one of `routes`.
+def check_routes(routes: Iterable[RouteSettings], hold: int | None, reached: int = 0) -> None:
+    """Raise ConfigError if the held level is too low for one of `routes`. `reached` is the cluster's level, if known.
 
     `1` names no level. It also holds a cluster that has such routes already, whose nodes must still start.
     """
-    if hold is not None and hold != FIRST.cluster:
-        check_level(routes, hold)
+    if hold is not None and (held := max(hold, reached)) != FIRST.cluster:
+        check_level(routes, held)
 
 
 def warning(data_dir: str, hold: int, reached: int = 0) -> str:

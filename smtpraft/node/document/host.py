@@ -34,4 +34,4 @@ class DocumentHost:
     on_revision: Callable[[Revision], None] = lambda revision: None
     """Called when the running node learns of a new revision."""
     level: Callable[[], int] = lambda: LEVEL
-    """Returns the level that the node's file may rely on: the cluster's, or the one that this node holds if lower."""
+    """Returns the level that the node's file may rely on: the cluster's, as far as this node knows."""
