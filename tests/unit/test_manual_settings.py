@@ -130,7 +130,7 @@ def test_the_route_for_oauth_takes_the_place_of_the_first_relay(clusters: dict[s
     ("pasted", "advice"),
     [
         ('[[delivery.routes]]\ndomain = "example.net"\nto = "smtp://10.0.0.8"\n', "written as `routes = [` above"),
-        ('[[delivery.routes]]\ndomain = "*"\nto = "mx:"\n', "smtpraft config add delivery.routes --replace '{"),
+        ('[[delivery.routes]]\ndomain = "*"\nto = "mx:"\n', "smtpraft config add delivery.routes '{"),
         ("[smtp]\nsender_checks = true\n", "move the settings below this line into the first such section"),
         ('routes = [\n  { domain = "*", to = "mx:" },\n]\n', "the setting that ends here is there twice"),
     ],

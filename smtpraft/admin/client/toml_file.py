@@ -169,7 +169,7 @@ def _hint_for_repeat(error: str, line: str) -> str:
         return (
             f": the list is written as `{key} = [` above, so write this table there as one more item, "
             f"`{{ key = value, … }},`{place}. For the cluster's document, this command does that: "
-            f"smtpraft config add {setting} --replace '{{ key = value, … }}'"
+            f"smtpraft config add {setting} '{{ key = value, … }}'"
         )
     if "Cannot declare" in error:
         return f": {line!r} is there twice: move the settings below this line into the first such section"

@@ -10,6 +10,7 @@ from smtpraft.node.dnscheck.needed import MailHost
 from smtpraft.node.dnscheck.planned import planned_records
 from smtpraft.node.dnscheck.record import DnsRecord, in_zone
 from smtpraft.node.dnscheck.spf import with_addresses
+from smtpraft.node.dnscheck.survey import wanted_domains
 from smtpraft.protocols.dns.spfrecord import VERSION
 from smtpraft.setup.provision.plan import PlannedNode
 
@@ -24,7 +25,8 @@ def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | N
     records = planned_records(config, [MailHost(node.hostname, (node.id,), node.public)], keys or {})
     if not records:
         return
-    spf = [record for record in records if record.name != node.hostname and _is_spf(record)]
+    domains = {domain.name for domain in wanted_domains(config, keys or {}, None)}
+    spf = [record for record in records if record.name in domains and _is_spf(record)]
     records = [record for record in records if record not in spf]
     if keys is None:
         records = [record for record in records if record.type != "TXT" or record.name == node.hostname]
@@ -42,7 +44,9 @@ def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | N
         terms = with_addresses(VERSION, node.public).removeprefix(VERSION).strip()
         domain = spf[0].name if len(spf) == 1 else "each domain"
         print(f"The SPF record of {domain} must allow all nodes; this node is {terms}.")
-        print("Publish that record once, when the last node runs: `smtpraft dns` then prints it.")
+        print("For a new cluster, publish that record once, when the last node runs: `smtpraft dns` then prints it.")
+        if keys is None:
+            print("If the cluster already sends mail, add this node to the record now.")
     if keys is None and any(record.type == "MX" for record in records):
         print(f"If you publish an MTA-STS policy, add {node.hostname} to it before you add the MX record.")
     if any(record.type == "PTR" for record in records):

@@ -23,6 +23,9 @@ def test_the_spf_record_of_a_domain_is_left_to_one_later_command(
     assert "this node is ip4:203.0.113.1 ip6:2001:db8::1." in printed
     assert "once, when the last node runs: `smtpraft dns`" in printed
     assert ("_dmarc.example.org" in printed) == (keys is not None)
+    assert ("add this node to the record now" in printed) == (keys is None)
+    print_records(config, PlannedNode("mx1", "example.org", ("203.0.113.1",)), keys)
+    assert "v=spf1" not in capsys.readouterr().out, "a node may have the domain's name"
 
 
 @pytest.mark.parametrize(("to", "is_checked"), [("smtp://relay.example.net", False), ("mx:", True)])
