@@ -120,4 +120,6 @@ async def test_the_rules_hold(rig, tmp_path, monkeypatch, kind, step, way, scope
                 for number in range(30):
                     office.send("last@lan.example", f"last.{number}")
                 await rig.queue.wait_empty()
+                assert {trouble.kind for trouble in (await office.status()).troubles} <= {"ageing"}
+                await asyncio.sleep(13 * 3600)  # "Mail does not arrive" counts returned mail for 12 hours
             assert (await office.status()).level == "ok", "it is over"
