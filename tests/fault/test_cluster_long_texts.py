@@ -24,7 +24,9 @@ from typing import Final
 import pytest
 
 from smtpraft.admin.client.exits import Exit
+from smtpraft.delivery.content.text import PIECE_BYTES
 from smtpraft.delivery.texts.parts import CACHE_BYTES_MAX
+from smtpraft.node.workers.outgoing.service import READ_AHEAD_MAX
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.fast_time import DAY_MS, FastTime
 from tests.rig.cluster.nodes import PATIENT, WAIT_S, RigNode, Stage, log_of
@@ -93,6 +95,7 @@ class Transfer:
         self.id = ""
         self.index = 0
         """No part of the message is in a later entry of the log."""
+        self._ahead_bytes = AHEAD_BYTES_MAX
 
     async def accept(self) -> None:
         """Queue the message at a follower. The server withholds its greeting, so nothing of the text is read yet."""
@@ -103,7 +106,10 @@ class Transfer:
         [message] = await cluster.queue(self.sender)
         assert message["owner"] == self.sender.id
         self.id = str(message["id"])
-        self.index = (await self.sender.api("/v1/status"))["applied_index"]
+        status = await self.sender.api("/v1/status")
+        self.index = status["applied_index"]
+        if status.get("smtp_workers"):
+            self._ahead_bytes = AHEAD_BYTES_MAX + READ_AHEAD_MAX * PIECE_BYTES
 
     async def send_beginning(self) -> None:
         """Let the server greet, and return when it has stopped reading."""
@@ -120,7 +126,7 @@ class Transfer:
         self.sink.reads_text.set()
         [mail] = await self.sink.wait_received(1, WAIT_S)
         assert mail.session == 0
-        assert read_bytes(self.sender) - before_bytes > len(self.body) - PAUSE_AT_BYTES - AHEAD_BYTES_MAX
+        assert read_bytes(self.sender) - before_bytes > len(self.body) - PAUSE_AT_BYTES - self._ahead_bytes
 
     async def wait_stalled(self) -> None:
         """Let the server read on. Return when the node has sent the parts that it holds, and waits for the next one."""
