@@ -21,7 +21,8 @@ from smtpraft.cluster.snapshot.backup import check_file
 from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage, SeveralHistories
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.cluster.state.members import Member, encode_found
-from smtpraft.fastlog import ENTRY_NORMAL, Log
+from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, encode_conf_change
+from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2, ENTRY_NORMAL, Log
 from smtpraft.spool import commands
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.machine import SpoolMachine
@@ -37,6 +38,7 @@ VOTERS = [NodeId(f"n{number}") for number in range(1, 6)]
 FOUND = encode_found([Member(node, 1 << 40 | number, "127.0.0.1", 5000 + number) for number, node in enumerate(VOTERS)])
 OPEN = entry_format.encode_open(bytes(16), NodeId("n1"))
 SESSION = 2  # the index of OPEN
+SHRINK = encode_conf_change(ConfChangeV2(tuple(ChangeSingle(ChangeType.REMOVE_NODE, node) for node in VOTERS[3:])))
 
 
 def accept(seq: int, body: bytes) -> bytes:
@@ -73,7 +75,10 @@ def node_directory(
         background=False,
         promises=str(directory),
     )
-    spans = [bytes(log.append(of, 1000 * of + at, ENTRY_NORMAL, [data])) for at, (of, data) in enumerate(entries)]
+    spans = [
+        bytes(log.append(of, 1000 * of + at, ENTRY_CONF_CHANGE_V2 if data == SHRINK else ENTRY_NORMAL, [data]))
+        for at, (of, data) in enumerate(entries)
+    ]
     term = max(term, entries[-1][0])
     if compacted:
         wal.restart(compacted, entries[compacted - 1][0], HardState(term, "", compacted))
@@ -369,6 +374,26 @@ def test_a_log_without_its_promises_may_have_lost_its_end(tmp_path: Path, capsys
         SpoolDamaged(f"{directory}/spool/queue.db", "an operator asked for it").put_aside()
     delete(directories[2], "promises")
     assert re.search("POSSIBLY LOST: .* logs of n3, n4, n5 can", dry_run(tmp_path, capsys, *directories))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "lost"),
+    [
+        pytest.param(("n1", "n2"), "n3, n4, n5", id="of the new only"),
+        pytest.param(("n1", "n4", "n5"), "n2, n3", id="of the old only"),
+        pytest.param(("n1", "n2", "n4"), "", id="of both"),
+    ],
+)
+def test_a_joint_membership_needs_the_logs_of_a_majority_of_the_old_and_of_the_new_voters(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], nodes: tuple[str, ...], lost: str
+) -> None:
+    """The last entry begins to remove n4 and n5."""
+    directories = [node_directory(tmp_path, node, [*LIFE, (1, SHRINK)], 7, applied=7, compacted=5) for node in nodes]
+    for directory in directories:
+        SpoolDamaged(f"{directory}/spool/queue.db", "an operator asked for it").put_aside()
+    said = dry_run(tmp_path, capsys, *directories)
+    assert re.findall("POSSIBLY LOST: .* logs of (.*) can", said) == ([lost] if lost else [])
+    assert ("no message was acknowledged" in said) == (not lost)
 
 
 def test_without_the_list_of_voters_no_logs_are_a_majority(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
