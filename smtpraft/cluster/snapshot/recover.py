@@ -304,14 +304,12 @@ class Salvage:
     def may_lack_later_entries(self) -> bool:
         """True if the lost logs may have had committed entries that no survivor has. Raises as `base`.
 
-        A committed entry is in the logs of a majority, and any two majorities share a node. During a change of the
-        voters, a majority of either the old or the new voters may have committed it.
+        A committed entry is in the logs of a majority, and any two majorities share a node.
         """
         if (lost := self.lost_logs()) is None:
             return True
         conf_state = _applier_of(self._saved).members.conf_state
-        groups = filter(None, (conf_state.voters, conf_state.voters_outgoing))
-        return any(2 * len(set(lost) & set(voters)) >= len(voters) for voters in groups)
+        return not _is_majority({*conf_state.voters, *conf_state.voters_outgoing} - set(lost), conf_state)
 
     def _used(self) -> list[tuple[_Copy, range]]:
         assert self._saved is not None  # which fills `_pieces`
@@ -352,13 +350,21 @@ class Salvage:
         voters = members.conf_state.voters if members.founded else state.found.voters
         for each in (state, *(log for log, _ in self._pieces)):
             each.found.voters = voters
-        here = [node for node in voters if node in self._able_to_start(members)]
-        # A sole voter cannot know whether the cluster has grown since, and gone on without it.
-        if len(voters) > 1 and len(here) > len(voters) // 2:
-            raise CannotRecover(
-                f"{', '.join(here)} are a majority of {', '.join(voters)}: nothing is lost. Start these nodes instead"
-            )
+        self._refuse_if_needless(members, members.conf_state if members.founded else ConfState(voters))
         return state
+
+    def _refuse_if_needless(self, members: Members, conf_state: ConfState) -> None:
+        """Raise CannotRecover if the survivors can elect a leader."""
+        voters = dict.fromkeys((*conf_state.voters, *conf_state.voters_outgoing))
+        if len(voters) == 1:  # a sole voter cannot know whether the cluster has grown since, and gone on without it
+            return
+        if members.index > self.committed_index:  # the nodes still go by the voters from before this change
+            return
+        if _is_majority(able := self._able_to_start(members), conf_state):
+            raise CannotRecover(
+                f"{', '.join(node for node in voters if node in able)} are a majority of {', '.join(voters)}, so the "
+                "cluster can go on without a recovery. Start these nodes instead"
+            )
 
     def _confirmed_reach(self, index: int) -> int:
         """Return how far confirmed entries lead from `index` without a gap."""
@@ -401,8 +407,12 @@ class Salvage:
         return {each.found.node_id for each in sound if each.entries.prev_index <= reach}
 
     def _with_intact_log(self, members: Members) -> list[_Copy]:
+        """Return the members whose logs are undamaged and, as far as can be told, current."""
         intact = [each for each in self._copies if each.found.last_index and not each.found.damage]
-        return [each for each in intact if each.found.directory not in self._barred and each.is_of_member(members)]
+        intact = [each for each in intact if each.found.directory not in self._barred and each.is_of_member(members)]
+        # Every majority has each committed entry. If this one does not, some of its directories are old copies.
+        is_behind = all(each.found.last_index < self.committed_index for each in intact)
+        return [] if is_behind and _is_majority({each.found.node_id for each in intact}, members.conf_state) else intact
 
     # ---- inspecting -------------------------------------------------------------------------------------------------
 
@@ -612,6 +622,12 @@ def _open_log(copy: _Copy, directory: str, facts: IdentityRecord) -> int:
     state = recovery.hard_state if pending is None else restart_log(files, wal, entries, recovery.hard_state, pending)
     found.term, found.commit_index = state.term, max(state.commit, entries.prev_index)
     return recovery.abstain_term
+
+
+def _is_majority(nodes: Collection[str], conf_state: ConfState) -> bool:
+    """True if `nodes` are a majority of the voters: during a change of the voters, of both the old and the new ones."""
+    groups = [conf_state.voters, conf_state.voters_outgoing] if conf_state.voters_outgoing else [conf_state.voters]
+    return all(2 * sum(node in nodes for node in group) > len(group) for group in groups)
 
 
 def _applier_of(state: _Copy) -> Applier:

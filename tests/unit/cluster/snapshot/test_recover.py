@@ -39,6 +39,8 @@ FOUND = encode_found([Member(node, 1 << 40 | number, "127.0.0.1", 5000 + number)
 OPEN = entry_format.encode_open(bytes(16), NodeId("n1"))
 SESSION = 2  # the index of OPEN
 SHRINK = encode_conf_change(ConfChangeV2(tuple(ChangeSingle(ChangeType.REMOVE_NODE, node) for node in VOTERS[3:])))
+REMOVE = {node: encode_conf_change(ConfChangeV2((ChangeSingle(ChangeType.REMOVE_NODE, node),))) for node in VOTERS}
+CHANGES = (SHRINK, *REMOVE.values())
 
 
 def accept(seq: int, body: bytes) -> bytes:
@@ -76,7 +78,7 @@ def node_directory(
         promises=str(directory),
     )
     spans = [
-        bytes(log.append(of, 1000 * of + at, ENTRY_CONF_CHANGE_V2 if data == SHRINK else ENTRY_NORMAL, [data]))
+        bytes(log.append(of, 1000 * of + at, ENTRY_CONF_CHANGE_V2 if data in CHANGES else ENTRY_NORMAL, [data]))
         for at, (of, data) in enumerate(entries)
     ]
     term = max(term, entries[-1][0])
@@ -139,7 +141,7 @@ def test_the_later_term_wins_over_the_longer_log(tmp_path: Path) -> None:
     machine.close()
 
 
-def test_with_a_majority_nothing_is_lost_and_nothing_done(tmp_path: Path) -> None:
+def test_with_a_majority_nothing_is_done(tmp_path: Path) -> None:
     directories = [node_directory(tmp_path, node, COMMON, commit=3) for node in ("n1", "n2", "n3")]
     salvage = salvaged(tmp_path, *directories)
     with pytest.raises(CannotRecover, match="majority"):
@@ -394,6 +396,31 @@ def test_a_joint_membership_needs_the_logs_of_a_majority_of_the_old_and_of_the_n
     said = dry_run(tmp_path, capsys, *directories)
     assert re.findall("POSSIBLY LOST: .* logs of (.*) can", said) == ([lost] if lost else [])
     assert ("no message was acknowledged" in said) == (not lost)
+
+
+@pytest.mark.parametrize("commit", [7, 8])
+def test_a_majority_of_only_the_new_voters_is_not_told_to_start(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], commit: int
+) -> None:
+    """The other three can have elected a leader, and these two cannot."""
+    entries = [*LIFE, (1, SHRINK)]
+    directories = [node_directory(tmp_path, node, entries, commit, applied=7, compacted=5) for node in ("n1", "n2")]
+    assert re.search("POSSIBLY LOST: .* logs of n3, n4, n5 can", dry_run(tmp_path, capsys, *directories))
+
+
+def test_nodes_that_are_a_majority_only_after_an_unconfirmed_removal_are_saved(tmp_path: Path) -> None:
+    entries = [*LIFE, (1, REMOVE["n5"]), (1, REMOVE["n4"])]
+    directories = [node_directory(tmp_path, node, entries, 8, applied=7, compacted=5) for node in ("n1", "n2")]
+    assert recovered(tmp_path, *directories) == (BODIES, True, [])
+
+
+def test_a_majority_that_lacks_a_committed_entry_is_of_old_copies(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old = [node_directory(tmp_path, node, LIFE[:5], 5, applied=5, compacted=3) for node in VOTERS[:3]]
+    current = node_directory(tmp_path, "n4", LIFE, 7, applied=7, compacted=7)
+    delete(current, "wal")
+    assert re.search("POSSIBLY LOST: .* logs of n1, n2, n3, n4, n5 can", dry_run(tmp_path, capsys, *old, current))
 
 
 def test_without_the_list_of_voters_no_logs_are_a_majority(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
