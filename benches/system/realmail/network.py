@@ -105,6 +105,7 @@ def set_up(directory: Path, exchangers: Mapping[str, str] = EXCHANGERS) -> Keys:
     call("openssl", "genrsa", "-out", keys.dkim, "2048")
     (directory / "resolv.conf").write_text(f"nameserver {LOCALHOST}\n")
     call("mount", "--bind", directory / "resolv.conf", "/etc/resolv.conf")
+    os.environ.pop("RES_OPTIONS", None)  # it overrides that file, and opendmarc resolves with the C library
     records = [f"{domain}. 3600 MX 10 mail.{domain}." for domain in exchangers]
     records += [f"mail.{domain}. 3600 A {address}" for domain, address in exchangers.items()]
     key = record_of(load(keys.dkim.read_bytes()))
