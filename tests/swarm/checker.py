@@ -62,7 +62,8 @@ def failover_error(ledger: Ledger) -> Iterator[str]:
     if any(strain.kind == "overload" for strain in ledger.strains):  # the cluster then has to refuse mail
         return
     for sent in ledger.sent:
-        if sent.is_cut or any(map(_blames_cluster, sent.objections)):
+        objections = [each for each in sent.objections if not _is_about_changing_domain(ledger, sent, each)]
+        if sent.is_cut or any(map(_blames_cluster, objections)):
             outages = _outages(ledger, sent.began_s - RECOVERY_S, sent.ended_s)
             absent = {each.node for each in outages if each.kind != "child"}
             if all(each.node != sent.node for each in outages) and 2 * len(absent) < len(ledger.nodes):
@@ -207,6 +208,7 @@ def fate_unknown(ledger: Ledger) -> Iterator[str]:
     """The search gives each message's end, or says that its history has a gap within the message's life.
 
     The history is not replicated. So it may also begin after the message, if every node has lost its disk since.
+    If the message's story falls into a gap, the search still finds a refused repeat of the message.
     """
     oldest_disk_s = min(ledger.replaced_s.get(node, -math.inf) for node in ledger.nodes)
     last_s = {copy.about or copy.message_id: copy.at_s for copy in sorted(ledger.copies, key=lambda each: each.at_s)}
@@ -216,7 +218,9 @@ def fate_unknown(ledger: Ledger) -> Iterator[str]:
             began_s, ended_s = sent.began_s - GAP_S, last_s.get(sent.message_id, sent.ended_s) + UNREPORTED_S
             has_gap = any(since_s <= ended_s and began_s <= until_s for since_s, until_s in fate.gaps_s)
             has_gap |= began_s <= min(fate.since_s, oldest_disk_s)
-            if fate.state != expected and not (has_gap and fate.state in ("", "unknown")):
+            has_refused_repeat = not all(repeat.is_acknowledged for repeat in sent.repeats)
+            is_unknown = fate.state in ("", "unknown") or (fate.state == "refused" and has_refused_repeat)
+            if fate.state != expected and not (has_gap and is_unknown):
                 yield f"{sent.message_id} was {expected}, and the search says {fate.state or 'nothing'}"
         elif not (ledger.is_soak or ledger.is_trial):  # which search for a sample
             yield f"no answer for {sent.message_id}"
@@ -357,6 +361,14 @@ def _describe(sickness: Sickness) -> str:
 def _blames_cluster(reply: str) -> bool:
     """At RCPT, the reply about settings only stands in for a refusal, as it must during each change."""
     return " 4.3.0 " in reply or ("does not use the newest settings" in reply and "(RCPT " not in reply)
+
+
+def _is_about_changing_domain(ledger: Ledger, sent: Sent, reply: str) -> bool:
+    """A node defers a recipient whose domain was removed during the session: the client's next session decides."""
+    return "the address cannot be looked up" in reply and any(
+        reply.endswith(f"@{each.setting})") and each.began_s <= sent.ended_s and sent.began_s <= each.ended_s
+        for each in ledger.changes
+    )
 
 
 def _not_in_force(ledger: Ledger, shown: dict[str, str], began_s: float, ended_s: float) -> Iterator[str]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import pytest
 
+from smtpraft.policy.recipients.confirmed import UNCERTAIN
 from smtpraft.smtp.gate import NOT_CURRENT
 
 from .checker import RULES, violations
@@ -60,6 +61,10 @@ def tried_again(reply: str) -> Doctoring:
     return lambda ledger: ledger.sent[USERS].repeats.append(dataclasses.replace(ledger.sent[USERS], reply=reply))
 
 
+def deferred(recipient: str) -> Doctoring:
+    return edit("sent", USERS, objections=[f"{UNCERTAIN.refusal} (RCPT {recipient})"])
+
+
 def add(name: str, entry: object) -> Doctoring:
     return lambda ledger: getattr(ledger, name).append(entry)
 
@@ -82,6 +87,11 @@ def fate(found: Fate) -> Doctoring:
 
 def changed(setting: str, value: str, began_s: float, ended_s: float) -> Doctoring:
     return add("changes", Change(setting, value, began_s, ended_s))
+
+
+def guest_removed(began_s: float, ended_s: float) -> list[Doctoring]:
+    """The domain `guest` is removed, and a later copy shows that."""
+    return [changed("guest", "removed", began_s, ended_s), edit("copies", USERS, settings={"guest": "removed"})]
 
 
 def answered_as(value: str) -> Doctoring:
@@ -196,6 +206,8 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [revisions(7, 7, 7, 7)],
         [fate(Fate("", since_s=120)), replaced(120, 140, 160)],
         [edit("sent", USERS, objections=[f"{NOT_CURRENT} (RCPT eve@far)"])],
+        [deferred("eve@guest"), *guest_removed(99, 101)],
+        [fate(Fate("refused", gaps_s=((101, 103),))), tried_again("451 4.3.0 not now")],
         [strained()],
         [strained(), edit("sent", USERS, is_cut=True)],
         [sick()],
@@ -273,6 +285,8 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [strained("slow disks"), edit("sent", USERS, is_cut=True)],
         [sick(), edit("sent", -2, is_cut=True)],
         [edit("sent", USERS, objections=[NOT_CURRENT])],
+        [deferred("eve@guest"), *guest_removed(90, 99)],
+        [deferred("eve@home"), *guest_removed(99, 101)],
         [edit("sent", USERS, objections=["451 4.3.0 No leader"]), outage("killed", "mx2", 99, 110)],
     ],
     "minority_accepted": [[outage("minority", "mx1", 99, 110)]],
@@ -327,6 +341,8 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [fate(Fate("unknown"))],
         [fate(Fate("unknown", gaps_s=((50, 60), (150, 160))))],
         [fate(Fate("returned", gaps_s=((101, 103),)))],
+        [fate(Fate("refused", gaps_s=((101, 103),))), tried_again("250 Ok")],
+        [fate(Fate("refused")), tried_again("451 4.3.0 not now")],
         [lambda ledger: ledger.fates.clear()],
     ],
     "unbounded": [
