@@ -358,13 +358,17 @@ class Salvage:
         voters = dict.fromkeys((*conf_state.voters, *conf_state.voters_outgoing))
         if len(voters) == 1:  # a sole voter cannot know whether the cluster has grown since, and gone on without it
             return
-        if members.index > self.committed_index:  # the nodes still go by the voters from before this change
+        copies = self._able_to_start(members)
+        able = {each.found.node_id for each in copies}
+        if not _is_majority(able, conf_state):
             return
-        if _is_majority(able := self._able_to_start(members), conf_state):
-            raise CannotRecover(
-                f"{', '.join(node for node in voters if node in able)} are a majority of {', '.join(voters)}, so the "
-                "cluster can go on without a recovery. Start these nodes instead"
-            )
+        candidate = max(copies, key=lambda copy: (copy.log_end, copy.found.commit_index))
+        if members.index > candidate.found.commit_index:  # it still goes by the voters from before this change
+            return
+        raise CannotRecover(
+            f"{', '.join(node for node in voters if node in able)} are a majority of {', '.join(voters)}, so the "
+            "cluster can go on without a recovery. Start these nodes instead"
+        )
 
     def _confirmed_reach(self, index: int) -> int:
         """Return how far confirmed entries lead from `index` without a gap."""
@@ -400,11 +404,11 @@ class Salvage:
         machine.apply([Skipped(gap[-1], log.entries.term(gap[-1]), 0, 0)], sessions.encode())
         _reopen(state, _applier_of(state))
 
-    def _able_to_start(self, members: Members) -> set[str]:
+    def _able_to_start(self, members: Members) -> list[_Copy]:
         """Return the nodes that would vote if they were started, and that have a state or would get one."""
         sound = self._with_intact_log(members)
         reach = max((each.found.commit_index for each in sound if each.is_whole), default=-1)
-        return {each.found.node_id for each in sound if each.entries.prev_index <= reach}
+        return [each for each in sound if each.entries.prev_index <= reach]
 
     def _with_intact_log(self, members: Members) -> list[_Copy]:
         """Return the members whose logs are undamaged and, as far as can be told, current."""

@@ -374,7 +374,7 @@ def test_a_log_without_its_promises_may_have_lost_its_end(tmp_path: Path, capsys
     directories = majority(tmp_path)
     for directory in directories:
         SpoolDamaged(f"{directory}/spool/queue.db", "an operator asked for it").put_aside()
-    delete(directories[2], "promises")
+    delete(directories[2], "wal")
     assert re.search("POSSIBLY LOST: .* logs of n3, n4, n5 can", dry_run(tmp_path, capsys, *directories))
 
 
@@ -411,6 +411,14 @@ def test_a_majority_of_only_the_new_voters_is_not_told_to_start(
 def test_nodes_that_are_a_majority_only_after_an_unconfirmed_removal_are_saved(tmp_path: Path) -> None:
     entries = [*LIFE, (1, REMOVE["n5"]), (1, REMOVE["n4"])]
     directories = [node_directory(tmp_path, node, entries, 8, applied=7, compacted=5) for node in ("n1", "n2")]
+    assert recovered(tmp_path, *directories) == (BODIES, True, [])
+
+
+def test_a_removal_that_only_a_node_without_a_log_knows_to_be_committed_makes_no_majority(tmp_path: Path) -> None:
+    entries = [*LIFE, (1, REMOVE["n5"]), (1, REMOVE["n4"])]
+    directories = [node_directory(tmp_path, node, entries, 8, applied=7, compacted=5) for node in ("n1", "n2")]
+    directories.append(node_directory(tmp_path, "n3", entries, 9, applied=9, compacted=5))
+    delete(directories[2], "wal")
     assert recovered(tmp_path, *directories) == (BODIES, True, [])
 
 
