@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from . import recovery
+from .addresses import GUESTS
 from .descriptors import SEGMENTS
 from .ledger import Change, Copy, Ledger, Outage, Sent, Sickness, Strain
+from .settings import MX
 
 UNREPORTED_S: Final = 10.0
 """A copy counts as unreported for this long at most. A node reports within milliseconds, or after an election."""
@@ -62,7 +64,7 @@ def failover_error(ledger: Ledger) -> Iterator[str]:
     if any(strain.kind == "overload" for strain in ledger.strains):  # the cluster then has to refuse mail
         return
     for sent in ledger.sent:
-        objections = [each for each in sent.objections if not _is_about_changing_domain(ledger, sent, each)]
+        objections = [each for each in sent.objections if not _is_about_removed_domain(ledger, sent, each)]
         if sent.is_cut or any(map(_blames_cluster, objections)):
             outages = _outages(ledger, sent.began_s - RECOVERY_S, sent.ended_s)
             absent = {each.node for each in outages if each.kind != "child"}
@@ -218,8 +220,9 @@ def fate_unknown(ledger: Ledger) -> Iterator[str]:
             began_s, ended_s = sent.began_s - GAP_S, last_s.get(sent.message_id, sent.ended_s) + UNREPORTED_S
             has_gap = any(since_s <= ended_s and began_s <= until_s for since_s, until_s in fate.gaps_s)
             has_gap |= began_s <= min(fate.since_s, oldest_disk_s)
-            has_refused_repeat = not all(repeat.is_acknowledged for repeat in sent.repeats)
-            is_unknown = fate.state in ("", "unknown") or (fate.state == "refused" and has_refused_repeat)
+            has_refused_repeat = any(each.data_s < math.inf and not each.is_acknowledged for each in sent.repeats)
+            is_of_repeat = fate.state == "refused" and not fate.queue_id and has_refused_repeat
+            is_unknown = fate.state in ("", "unknown") or is_of_repeat
             if fate.state != expected and not (has_gap and is_unknown):
                 yield f"{sent.message_id} was {expected}, and the search says {fate.state or 'nothing'}"
         elif not (ledger.is_soak or ledger.is_trial):  # which search for a sample
@@ -363,11 +366,14 @@ def _blames_cluster(reply: str) -> bool:
     return " 4.3.0 " in reply or ("does not use the newest settings" in reply and "(RCPT " not in reply)
 
 
-def _is_about_changing_domain(ledger: Ledger, sent: Sent, reply: str) -> bool:
+def _is_about_removed_domain(ledger: Ledger, sent: Sent, reply: str) -> bool:
     """A node defers a recipient whose domain was removed during the session: the client's next session decides."""
+    removals = (each for each in ledger.changes if each.setting in GUESTS and each.value == MX)
     return "the address cannot be looked up" in reply and any(
-        reply.endswith(f"@{each.setting})") and each.began_s <= sent.ended_s and sent.began_s <= each.ended_s
-        for each in ledger.changes
+        reply.endswith(f"@{each.setting})")
+        and each.began_s <= sent.ended_s
+        and sent.began_s - sent.session_age_s <= each.ended_s
+        for each in removals
     )
 
 

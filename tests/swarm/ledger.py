@@ -48,6 +48,8 @@ class Sent:
     """Part of the steady stream of `watch.py`."""
     repeats: list[Sent] = field(default_factory=list)
     """The later tries of a message with a key, which may have been queued. They keep its Message-ID."""
+    session_age_s: float = 0.0
+    """The time from the beginning of its session until `began_s`."""
 
     @property
     def is_acknowledged(self) -> bool:

@@ -159,7 +159,7 @@ class Mail:
     def _send(self, caller: Caller, letters: list[Letter], machine: Machine, pause_s: float = 0) -> list[Letter]:
         """Send the letters in one session, until one fails. Return that one and the rest."""
         with contextlib.ExitStack() as stack:
-            client = None
+            client, session_began_s = None, time.monotonic()
             for place, letter in enumerate(letters):
                 message_id = letter.tries[0].message_id if letter.tries else f"<{next(self._numbers)}@swarm.test>"
                 head = f"From: {letter.author}\r\nTo: list:;\r\nSubject: swarm\r\nMessage-ID: {message_id}\r\n\r\n"
@@ -169,6 +169,7 @@ class Mail:
                 )
                 sent.is_marked = caller.sender.startswith(MARKED)
                 sent.is_probe = caller.is_probe
+                sent.session_age_s = sent.began_s - session_began_s
                 (letter.tries[0].repeats if letter.tries else self._ledger.sent).append(sent)
                 try:
                     if client is None:

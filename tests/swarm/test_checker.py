@@ -13,10 +13,12 @@ import pytest
 from smtpraft.policy.recipients.confirmed import UNCERTAIN
 from smtpraft.smtp.gate import NOT_CURRENT
 
+from .addresses import GUESTS
 from .checker import RULES, violations
 from .descriptors import by_kind
 from .ledger import Change, Copy, Edit, Exit, Fate, Ledger, Look, Outage, Post, Sent, Sickness, Standing, Strain, Usage
 from .plan import LANES, choose
+from .settings import MX, STORE
 
 Doctoring = Callable[[Ledger], object]
 
@@ -61,8 +63,8 @@ def tried_again(reply: str) -> Doctoring:
     return lambda ledger: ledger.sent[USERS].repeats.append(dataclasses.replace(ledger.sent[USERS], reply=reply))
 
 
-def deferred(recipient: str) -> Doctoring:
-    return edit("sent", USERS, objections=[f"{UNCERTAIN.refusal} (RCPT {recipient})"])
+def deferred(domain: str, session_age_s: float = 0) -> Doctoring:
+    return edit("sent", USERS, objections=[f"{UNCERTAIN.refusal} (RCPT eve@{domain})"], session_age_s=session_age_s)
 
 
 def add(name: str, entry: object) -> Doctoring:
@@ -89,9 +91,9 @@ def changed(setting: str, value: str, began_s: float, ended_s: float) -> Doctori
     return add("changes", Change(setting, value, began_s, ended_s))
 
 
-def guest_removed(began_s: float, ended_s: float) -> list[Doctoring]:
-    """The domain `guest` is removed, and a later copy shows that."""
-    return [changed("guest", "removed", began_s, ended_s), edit("copies", USERS, settings={"guest": "removed"})]
+def guest_goes_to(value: str, began_s: float, ended_s: float) -> list[Doctoring]:
+    """The first guest domain is added or removed, and a later copy shows that."""
+    return [changed(GUESTS[0], value, began_s, ended_s), edit("copies", USERS, settings={GUESTS[0]: value})]
 
 
 def answered_as(value: str) -> Doctoring:
@@ -206,7 +208,8 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [revisions(7, 7, 7, 7)],
         [fate(Fate("", since_s=120)), replaced(120, 140, 160)],
         [edit("sent", USERS, objections=[f"{NOT_CURRENT} (RCPT eve@far)"])],
-        [deferred("eve@guest"), *guest_removed(99, 101)],
+        [deferred(GUESTS[0]), *guest_goes_to(MX, 99, 101)],
+        [deferred(GUESTS[0], session_age_s=2), *guest_goes_to(MX, 90, 99)],
         [fate(Fate("refused", gaps_s=((101, 103),))), tried_again("451 4.3.0 not now")],
         [strained()],
         [strained(), edit("sent", USERS, is_cut=True)],
@@ -285,8 +288,9 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [strained("slow disks"), edit("sent", USERS, is_cut=True)],
         [sick(), edit("sent", -2, is_cut=True)],
         [edit("sent", USERS, objections=[NOT_CURRENT])],
-        [deferred("eve@guest"), *guest_removed(90, 99)],
-        [deferred("eve@home"), *guest_removed(99, 101)],
+        [deferred(GUESTS[0]), *guest_goes_to(MX, 90, 99)],
+        [deferred(GUESTS[1]), *guest_goes_to(MX, 99, 101)],
+        [deferred(GUESTS[0]), *guest_goes_to(STORE, 99, 101)],
         [edit("sent", USERS, objections=["451 4.3.0 No leader"]), outage("killed", "mx2", 99, 110)],
     ],
     "minority_accepted": [[outage("minority", "mx1", 99, 110)]],
@@ -342,6 +346,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [fate(Fate("unknown", gaps_s=((50, 60), (150, 160))))],
         [fate(Fate("returned", gaps_s=((101, 103),)))],
         [fate(Fate("refused", gaps_s=((101, 103),))), tried_again("250 Ok")],
+        [fate(Fate("refused", "Q0", gaps_s=((101, 103),))), tried_again("451 4.3.0 not now")],
         [fate(Fate("refused")), tried_again("451 4.3.0 not now")],
         [lambda ledger: ledger.fates.clear()],
     ],
