@@ -36,6 +36,12 @@ def test_tests_import_only_from_the_rig_and_their_own_suite_and_never_from_a_tes
     ]
 
 
+def test_unit_tests_can_be_collected_without_the_release_tools() -> None:
+    """`make wheels` runs them against an installed wheel, without that folder. Use `pytest.importorskip`."""
+    at_top = re.compile(r"^(?:from|import) release\b", re.MULTILINE)
+    assert not [path for path in (ROOT / "tests/unit").rglob("*.py") if at_top.search(path.read_text())]
+
+
 @pytest.mark.parametrize(
     ("package", "source", "forbidden"),
     [

@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-from release.deb import copy_examples
-from release.documents import documents
 from smtpraft.policy.filters.frames import FILTER_FAILED
 from smtpraft.policy.filters.handlers import HandlerFilter, load_handler
 from smtpraft.policy.filters.interface import ClientFacts, FilterFailed
@@ -41,9 +39,10 @@ def example_module() -> Any:
 
 
 def test_the_debian_package_and_the_wheel_have_the_file_where_the_guide_says(tmp_path: Path) -> None:
-    copy_examples(ROOT, tmp_path)
+    deb = pytest.importorskip("release.deb", reason="not in a tree of the source")
+    deb.copy_examples(ROOT, tmp_path)
     assert (tmp_path / "filters/policy.py").read_bytes() == (ROOT / FILE).read_bytes()
-    assert FILE in documents()
+    assert FILE in pytest.importorskip("release.documents").documents()
 
 
 @pytest.mark.parametrize(
