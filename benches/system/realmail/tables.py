@@ -101,7 +101,8 @@ def speed(figures: Figures) -> Table:
 
 def faster(ratio: float) -> str:
     """Return the winner and its lead. `ratio` is our speed ÷ Postfix's."""
-    return f"smtpraft, {ratio:.1f}x" if ratio >= 1 else f"Postfix, {1 / ratio:.1f}x"
+    winner, lead = ("smtpraft", ratio) if ratio >= 1 else ("Postfix", 1 / ratio)
+    return f"{winner}, {lead:.1f}x" if lead < 100 else f"{winner}, over 100x"
 
 
 def by_cores(figures: Figures) -> Table:
