@@ -42,8 +42,9 @@ def test_a_node_needs_no_aiosmtpd_and_a_handler_finds_it_without_typing_bytestri
     """Python 3.17 removes that name, and aiosmtpd imports it."""
     program = """
 import sys, typing
-for name in ("ByteString", "__getattr__"):
-    vars(typing).pop(name, None)
+vars(typing).pop("ByteString", None)
+if create := vars(typing).get("__getattr__"):  # from 3.13 on, it creates this name or others on demand
+    typing.__getattr__ = lambda name: create("absent" if name == "ByteString" else name)
 import smtpraft.cli.version, smtpraft.node.daemon, smtpraft.policy.filters.catalog
 assert "aiosmtpd" not in sys.modules
 from smtpraft.policy.filters.handlers import load_handler
