@@ -374,7 +374,7 @@ def test_a_log_without_its_promises_may_have_lost_its_end(tmp_path: Path, capsys
     directories = majority(tmp_path)
     for directory in directories:
         SpoolDamaged(f"{directory}/spool/queue.db", "an operator asked for it").put_aside()
-    delete(directories[2], "wal")
+    delete(directories[2], "promises")
     assert re.search("POSSIBLY LOST: .* logs of n3, n4, n5 can", dry_run(tmp_path, capsys, *directories))
 
 
