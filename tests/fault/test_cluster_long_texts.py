@@ -62,7 +62,11 @@ SETTINGS: Final = {
     "CLUSTER__SEGMENT_BYTES": str(4 * MIB),
     "CLUSTER__SCRUB_BYTES_PER_S": "0",  # only delivery reads the text
 }
-SHORT_LOG: Final = {"CLUSTER__MAX_LOG_ENTRIES": "80", "CLUSTER__SNAPSHOT_THRESHOLD": "10"}  # still holds the whole text
+SHORT_LOG: Final = {"CLUSTER__SNAPSHOT_THRESHOLD_BYTES": str(TEXT_BYTES // 2 + MIB)}
+"""A log grows to twice this size, so it still holds the whole text.
+
+A limit on entries would not do: the slower the machine, the smaller the parts of a text, and the more entries it takes.
+"""
 
 
 def with_and_without_workers(*, in_nodes: int | None = None) -> pytest.MarkDecorator:
@@ -170,10 +174,10 @@ class Transfer:
         return bool((await node.api("/v1/status"))["first_index"] > self.index)
 
     async def compact(self, node: RigNode, beyond_index: int) -> None:
-        """Send small mail until the log of `node` begins after `beyond_index`. Needs `SHORT_LOG`."""
+        """Send other mail until the log of `node` begins after `beyond_index`. Needs `SHORT_LOG`."""
 
         async def is_compacted() -> bool:
-            await asyncio.gather(*(node.send() for _ in range(3)))
+            await asyncio.gather(*(node.send(message=HEADER + body_of(MIB, b"other")) for _ in range(3)))
             return bool((await node.api("/v1/status"))["first_index"] > beyond_index)
 
         await until(is_compacted, f"{node.id} compacts its log")
@@ -288,8 +292,9 @@ async def test_a_text_arrives_once_if_its_node_installs_a_snapshot(directory: Pa
         sender, cluster = transfer.sender, transfer.stage.cluster
         assert await transfer.is_in_log(sender)
         links.cut(sender)
+        last_index = max([(await node.api("/v1/status"))["last_index"] for node in cluster.nodes])
         for node in cluster.others(sender):
-            await transfer.compact(node, transfer.index + 200)
+            await transfer.compact(node, last_index + 1)  # the sender lacks that entry
         trace, received = directory / "trace", data_of(sender) / "snapshot/install.snap"
         async with Strace([sender], trace, inject=f"{RENAMES}:{HELD}", only=[received]):
             links.heal()
