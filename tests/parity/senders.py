@@ -10,6 +10,7 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import fcntl
 import json
 import re
 import smtplib
@@ -155,9 +156,23 @@ class Postfix(Sender):
 
     async def retry(self, queue_id: str, attempt_count: int) -> None:
         file = self._directory / "queue" / "deferred" / queue_id[0] / queue_id
-        await until(file.exists, f"Postfix defers {queue_id}", LIMIT_S)
+        await until(lambda: _is_unlocked(file), f"Postfix defers {queue_id}", LIMIT_S)
         flush = await asyncio.create_subprocess_exec("postqueue", "-c", self._directory / "etc", "-i", queue_id)
         assert await flush.wait() == 0
+
+
+def _is_unlocked(queue_file: Path) -> bool:
+    """True if the file exists, and the delivery agent has closed it.
+
+    The agent does that after its report, so a deferred message may still be locked. Postfix does not flush such a
+    message: it logs "skipped, still being delivered", and leaves it for a scan of the queue at least a minute later.
+    """
+    try:
+        with queue_file.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (FileNotFoundError, BlockingIOError):
+        return False
+    return True
 
 
 _SETTINGS: Final = """\

@@ -55,4 +55,4 @@ def test_same_fate(name: str, plays: Plays) -> None:
         report = [*problems, f"again: pytest -m '' tests/parity -k {name}", repr(situation)]
         for sender, play in (("Postfix", theirs), ("smtpraft", ours)):
             report += ["", f"{sender}: {'; '.join(map(str, play.fates))}", *play.site.transcript]
-        pytest.fail("\n".join(report), pytrace=False)
+        pytest.fail("\n".join([*report, "", *problems]), pytrace=False)  # CI may keep only the end of its output
