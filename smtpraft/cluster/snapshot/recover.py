@@ -354,16 +354,16 @@ class Salvage:
         return state
 
     def _refuse_if_needless(self, members: Members, conf_state: ConfState) -> None:
-        """Raise CannotRecover if the survivors can elect a leader."""
+        """Raise CannotRecover if the survivors are sure to elect a leader."""
         voters = dict.fromkeys((*conf_state.voters, *conf_state.voters_outgoing))
         if len(voters) == 1:  # a sole voter cannot know whether the cluster has grown since, and gone on without it
             return
-        copies = self._able_to_start(members)
+        copies = [each for each in self._able_to_start(members) if each.found.node_id in voters]
         able = {each.found.node_id for each in copies}
         if not _is_majority(able, conf_state):
             return
         candidate = max(copies, key=lambda copy: (copy.log_end, copy.found.commit_index))
-        if members.index > candidate.found.commit_index:  # it still goes by the voters from before this change
+        if members.index > candidate.found.commit_index:  # it may go by the voters from before this change
             return
         raise CannotRecover(
             f"{', '.join(node for node in voters if node in able)} are a majority of {', '.join(voters)}, so the "

@@ -40,7 +40,8 @@ OPEN = entry_format.encode_open(bytes(16), NodeId("n1"))
 SESSION = 2  # the index of OPEN
 SHRINK = encode_conf_change(ConfChangeV2(tuple(ChangeSingle(ChangeType.REMOVE_NODE, node) for node in VOTERS[3:])))
 REMOVE = {node: encode_conf_change(ConfChangeV2((ChangeSingle(ChangeType.REMOVE_NODE, node),))) for node in VOTERS}
-CHANGES = (SHRINK, *REMOVE.values())
+DEMOTE_N5 = encode_conf_change(ConfChangeV2((ChangeSingle(ChangeType.ADD_LEARNER, VOTERS[4]),)))
+CHANGES = (SHRINK, DEMOTE_N5, *REMOVE.values())
 
 
 def accept(seq: int, body: bytes) -> bytes:
@@ -419,6 +420,14 @@ def test_a_removal_that_only_a_node_without_a_log_knows_to_be_committed_makes_no
     directories = [node_directory(tmp_path, node, entries, 8, applied=7, compacted=5) for node in ("n1", "n2")]
     directories.append(node_directory(tmp_path, "n3", entries, 9, applied=9, compacted=5))
     delete(directories[2], "wal")
+    assert recovered(tmp_path, *directories) == (BODIES, True, [])
+
+
+@pytest.mark.parametrize("witness", ["n4", "n5"], ids=["the removed node", "a learner"])
+def test_a_removal_that_no_voter_knows_to_be_committed_makes_no_majority(tmp_path: Path, witness: str) -> None:
+    entries = [*LIFE, (1, DEMOTE_N5), (1, REMOVE["n4"])]
+    directories = [node_directory(tmp_path, node, entries, 8, applied=7, compacted=5) for node in ("n1", "n2")]
+    directories.append(node_directory(tmp_path, witness, entries, 9, applied=9, compacted=5))
     assert recovered(tmp_path, *directories) == (BODIES, True, [])
 
 
