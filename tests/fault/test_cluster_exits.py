@@ -90,7 +90,9 @@ async def test_the_only_copy_of_some_mail_is_delivered_by_the_remedy(directory: 
             shutil.copytree(data, node.directory / "earlier", ignore=sockets)
             stage.resume(node)
         async with stage.load([only], clients_per_node=1) as load:
-            await load.wait_acknowledged(3)
+            # This log must end far beyond the entries of the terms that the others will use again. Else their log may
+            # have the same term at that index by chance, and Raft compares nothing else.
+            await load.wait_acknowledged(40)
             await load.finish()
         await stop(stage, only)
         stage.kill(*others)
