@@ -36,7 +36,7 @@ from msgspec.structs import replace
 
 from benches.system.realmail import suite
 from smtpraft import fastlog
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.config import HistorySettings

@@ -6,7 +6,7 @@ import json
 import sys
 from pathlib import Path
 
-from smtpraft.admin.client.output import print_rows
+from smtpraft.client.output import print_rows
 
 
 def ratios(content: dict[str, list[dict[str, object]]]) -> list[tuple[str, str, str, str]]:

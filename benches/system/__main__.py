@@ -14,8 +14,8 @@ from benches.system.document import FIGURES
 from benches.system.realmail import suite as realmail
 from benches.system.realmail import tables
 from benches.system.realmail.rounds import ROWS
-from smtpraft.admin.client.exits import CommandError
-from smtpraft.admin.client.output import print_rows
+from smtpraft.client.exits import CommandError
+from smtpraft.client.output import print_rows
 from smtpraft.tools.bench import figures as kept
 from smtpraft.tools.bench.run import SUITES, choose, run, show
 from smtpraft.tools.bench.targets import check_target, rows

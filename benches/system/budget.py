@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Literal
 
-from smtpraft.admin.client.output import print_rows
+from smtpraft.client.output import print_rows
 from smtpraft.tools.bench import load
 from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.tools.bench.mail import SIZES

@@ -16,7 +16,7 @@ from statistics import median
 from typing import Final
 
 from benches.system.document import fill
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget, metric
 from smtpraft.tools.bench.mail import Case, run_case
 from smtpraft.tools.demo.nodes import DemoNode

@@ -12,9 +12,9 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
 from smtpraft._version import __version__
-from smtpraft.admin.client.output import printable
 from smtpraft.admin.troubles.condition import RefusingRoute
 from smtpraft.admin.troubles.readiness import CHECKS
+from smtpraft.client.output import printable
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.stall_frames import Cause
 from smtpraft.spool.history.keeper import HistoryKeeper

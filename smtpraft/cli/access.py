@@ -12,12 +12,12 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient, Json, warn_stale
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import page_beside
-from smtpraft.admin.client.output import printable, show, show_rows
 from smtpraft.cli.parser.options import age_s
 from smtpraft.cli.secrets.requests import on_socket
+from smtpraft.client.api import ApiClient, Json, warn_stale
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import page_beside
+from smtpraft.client.output import printable, show, show_rows
 
 CHANGES_PER_REQUEST: Final = 500
 _LINKED_ROLES: Final = ("read", "helpdesk")  # browsers remember a link, so `operate` gets none

@@ -9,9 +9,9 @@ import sys
 from argparse import Namespace
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient, Result
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable, show
+from smtpraft.client.api import ApiClient, Result
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable, show
 
 _STATUS: Final = {"issued": Exit.OK, "failed": Exit.FAILED, "ordering": Exit.TEMPFAIL}
 

@@ -15,13 +15,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, printable
 from smtpraft.cli.backups.backup import Meter
 from smtpraft.cli.backups.snapshot import new_file
 from smtpraft.cli.queue import checked_text, parse_moment
 from smtpraft.cli.secrets.requests import on_socket
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, printable
 
 _EDGE_BYTES: Final = 128 * 1024  # holds an archive's first member, or its last
 _READ_S: Final = 60.0  # for each block

@@ -6,9 +6,9 @@ import time
 from argparse import Namespace
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable, show
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows, printable, show
 
 _ONE_DOMAIN: Final = (
     "a relay or mail store is suspended as a whole; to hold the queued mail of one domain: smtpraft queue hold DOMAIN"

@@ -12,17 +12,17 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Sequence
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import local_nodes
-from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.settings.effective import in_effect
-from smtpraft.node.dnscheck.certified import certificates_of
-from smtpraft.node.dnscheck.nodes import Nodes, fetch_identities
-from smtpraft.node.dnscheck.record import DnsRecord, RecordState
-from smtpraft.node.dnscheck.survey import survey
-from smtpraft.node.dnscheck.zone import print_comment, print_records
-from smtpraft.node.settings.loading import load_or_fail
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import local_nodes
+from smtpraft.client.output import print_json, print_rows, printable
+from smtpraft.dnscheck.certified import certificates_of
+from smtpraft.dnscheck.nodes import Nodes, fetch_identities
+from smtpraft.dnscheck.record import DnsRecord, RecordState
+from smtpraft.dnscheck.survey import survey
+from smtpraft.dnscheck.zone import print_comment, print_records
+from smtpraft.settings.loading import load_or_fail
 
 
 def dns(client: ApiClient, arguments: Namespace) -> int:

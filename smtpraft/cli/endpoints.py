@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from smtpraft.admin.client.api import ApiClient
+    from smtpraft.client.api import ApiClient
 
 Command = Callable[[argparse.Namespace], int]
 
@@ -24,7 +24,7 @@ def client_of(arguments: argparse.Namespace) -> ApiClient:
     Raises:
         CommandError: the configuration file or the token file cannot be used.
     """
-    from smtpraft.admin.client.api import ApiClient, endpoints_from, tls_from, token_from
+    from smtpraft.client.api import ApiClient, endpoints_from, tls_from, token_from
 
     endpoints, token_file = endpoints_from(arguments.endpoints, arguments.config)
     token, note = token_from(arguments.token_file, token_file)

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable, set_output_fallback
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable, set_output_fallback
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -7,9 +7,9 @@ import time
 from argparse import Namespace
 from urllib.parse import urlencode
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import as_json, printable
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import as_json, printable
 
 
 def events(client: ApiClient, arguments: Namespace) -> int:

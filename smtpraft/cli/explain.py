@@ -18,12 +18,12 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import config_files
-from smtpraft.admin.client.output import print_json, print_rows, printable
-from smtpraft.admin.client.toml_file import read_document
 from smtpraft.cli.endpoints import client_of
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import config_files
+from smtpraft.client.output import print_json, print_rows, printable
+from smtpraft.client.toml_file import read_document
 from smtpraft.runtime.keyfiles.files import wide_encoding
 
 SENT_CHARS_MAX: Final = 256 * 1024  # of a message; rules read only its header

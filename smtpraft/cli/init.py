@@ -16,13 +16,13 @@ from argparse import Namespace
 from dataclasses import replace
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import ETC, page_url
-from smtpraft.admin.client.output import escape_lines
 from smtpraft.cli.members.invite import print_invitations
 from smtpraft.cli.settings.adoption import adopt
 from smtpraft.cli.setup import address_warnings, later_commands, plan_of
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ETC, page_url
+from smtpraft.client.output import escape_lines
 from smtpraft.config import AdminSettings, RouteSettings
 from smtpraft.control import editing
 from smtpraft.control.bundle import map_files

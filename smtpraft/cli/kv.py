@@ -8,9 +8,9 @@ import sys
 from argparse import Namespace
 from urllib.parse import quote
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, Result, warn_stale
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable, show, show_rows, write_content
+from smtpraft.client.api import ApiClient, HttpResponse, Json, Result, warn_stale
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows, printable, show, show_rows, write_content
 
 PAGE_KEYS = 500
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import argparse
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import show_rows
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import show_rows
 
 
 def level(client: ApiClient, arguments: argparse.Namespace) -> int:

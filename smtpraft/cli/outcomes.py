@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlencode
 
-from smtpraft.admin.client.api import ApiClient, Result
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import as_json, printable
-from smtpraft.admin.client.textfile import read_text
+from smtpraft.client.api import ApiClient, Result
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import as_json, printable
+from smtpraft.client.textfile import read_text
 from smtpraft.runtime.files import replace_file
 
 WAIT_S: Final = 10  # a frozen node is left after this time and the command's timeout

@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, Result
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable, show
+from smtpraft.client.api import ApiClient, HttpResponse, Result
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable, show
 from smtpraft.setup.provision.keys import share_key_folder
 
 

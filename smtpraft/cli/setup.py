@@ -16,22 +16,22 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import ALIASES_FILE, ETC
-from smtpraft.admin.client.output import may_ask, print_json, printable
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ALIASES_FILE, ETC
+from smtpraft.client.output import may_ask, print_json, printable
 from smtpraft.config import LETS_ENCRYPT, Config
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import parse_destination
-from smtpraft.node.dnscheck.needed import MailHost
-from smtpraft.node.dnscheck.planned import planned_records
-from smtpraft.node.dnscheck.record import DnsRecord
-from smtpraft.node.document.edits import parse_store
-from smtpraft.node.settings.values import shown
-from smtpraft.node.signing import public_records
+from smtpraft.dnscheck.needed import MailHost
+from smtpraft.dnscheck.planned import planned_records
+from smtpraft.dnscheck.record import DnsRecord
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.addresses import is_loopback
 from smtpraft.runtime.service_manager import manager
+from smtpraft.settings.document.edits import parse_store
+from smtpraft.settings.signing import public_records
+from smtpraft.settings.values import shown
 from smtpraft.setup.provision.domain import add_acme, plan_domain
 from smtpraft.setup.provision.folders import planned_config, write_folders
 from smtpraft.setup.provision.install import install

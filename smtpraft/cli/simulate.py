@@ -8,8 +8,8 @@ import sys
 import time
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json
 from smtpraft.tools.simulator.campaign import HOUR_S, RunSpec, Totals, run_all
 from smtpraft.tools.simulator.plan import FAULTS
 from smtpraft.tools.simulator.run import RunResult

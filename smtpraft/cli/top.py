@@ -8,9 +8,9 @@ from argparse import Namespace
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from smtpraft.admin.client.api import ApiClient, EndpointError
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, printable, short_span
+from smtpraft.client.api import ApiClient, EndpointError
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, printable, short_span
 
 if TYPE_CHECKING:
     import curses

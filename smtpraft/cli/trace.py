@@ -9,10 +9,10 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, Result, require_filters
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.queue import checked_text, filters_of, summary_lines
+from smtpraft.client.api import ApiClient, HttpResponse, Result, require_filters
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows, printable
 
 RESULTS_PER_REQUEST: Final = 200
 _WORD: Final = re.compile(r"[^\W\d]+")

@@ -6,8 +6,8 @@ import argparse
 import platform
 
 from smtpraft._version import __version__
-from smtpraft.admin.client.exits import Exit
-from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.client.exits import Exit
+from smtpraft.client.output import print_json, print_rows
 from smtpraft.node import compiled_parts
 
 

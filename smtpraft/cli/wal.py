@@ -7,8 +7,8 @@ import sys
 from argparse import Namespace
 from pathlib import Path
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows
 from smtpraft.errors import SmtpRaftError
 from smtpraft.storage.inspection import LogReport, Piece, dump, verify
 

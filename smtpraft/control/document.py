@@ -1,6 +1,6 @@
 """The cluster's document as the admin API sees it: one TOML text with the service's settings, and its revisions.
 
-`node/document/` implements it.
+`settings/document/` implements it.
 """
 
 from __future__ import annotations

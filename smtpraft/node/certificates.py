@@ -24,9 +24,9 @@ from smtpraft.protocols.tls.certificate import NAMES_REPORTED_MAX, client_facing
 from smtpraft.protocols.tls.certificates import Certificates, doubts, read_certificates
 
 if TYPE_CHECKING:
+    from smtpraft.acme.early_retries import ChallengeTargets
+    from smtpraft.acme.renewal import Renewal
     from smtpraft.cluster.base.queries import Members
-    from smtpraft.node.acme.early_retries import ChallengeTargets
-    from smtpraft.node.acme.renewal import Renewal
     from smtpraft.protocols.dns.resolver import Resolver
 
 log = logging.getLogger(__name__)
@@ -59,8 +59,8 @@ class ServerCertificates:
             ConfigError: the key or `acme.ca_file` cannot be used.
         """
         if config.acme.enabled:
-            from smtpraft.node.acme.process import ask_window, run_order
-            from smtpraft.node.acme.renewal import Renewal
+            from smtpraft.acme.process import ask_window, run_order
+            from smtpraft.acme.renewal import Renewal
             from smtpraft.protocols.dns.resolver import Resolver
 
             new_resolver = partial(Resolver, config.delivery.nameservers, logs_failures=False)
@@ -191,7 +191,7 @@ async def _look_up(
     new_resolver: Callable[[], Resolver], members: Callable[[], Collection[str]], names: Sequence[str]
 ) -> ChallengeTargets:
     """Return the addresses of `names`, past the node's own cache. A lookup that fails finds none."""
-    from smtpraft.node.acme.early_retries import ChallengeTargets
+    from smtpraft.acme.early_retries import ChallengeTargets
 
     resolver = new_resolver()
 

@@ -16,8 +16,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.troubles.absence import EXITS, explain_exit
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeOptions, NodeStatus, Peer
 from smtpraft.cluster.network.handshake import ANY_CLUSTER, NodeIdentity
 from smtpraft.cluster.operations.discovery import CannotJoin
@@ -26,12 +26,12 @@ from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.config import Config, ConfigError
 from smtpraft.consensus import LogConflict
 from smtpraft.errors import Fatal, NewerFormat, SmtpRaftError
-from smtpraft.node.settings.loading import node_options
 from smtpraft.node.supervisor import PartDied
-from smtpraft.node.workers.pool import WorkersFailed
 from smtpraft.runtime.keyfiles.files import UnusableFile
+from smtpraft.settings.loading import node_options
 from smtpraft.storage.disk import UNREADABLE
 from smtpraft.storage.errors import NO_SPACE, DirectoryInUse, IdentityMismatch, WalFull
+from smtpraft.workers.pool import WorkersFailed
 
 log = logging.getLogger("smtpraft.cli.daemon")
 

@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.admin.client.output import escape_lines
+from smtpraft.client.output import escape_lines
 from smtpraft.spool import messagelog
 from smtpraft.spool.messagelog import MessageEvent
 

@@ -1,4 +1,4 @@
-"""Checks before a node starts: its clock, the speed of its disk, its source addresses and its certificate authorities.
+"""Checks before a node starts: its clock, and the speed of its disk.
 
 The clock dates `Received:` lines, notifications and log lines. A slow disk only earns a warning.
 """
@@ -7,18 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
-import ipaddress
 import os
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
-
-from smtpraft.config import ConfigError, DeliverySettings
-from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.smtp.source import is_local
-from smtpraft.delivery.tls.client import has_trusted_roots
-from smtpraft.delivery.tls.requirements import Check
 
 CLOCK_MIN: Final = dt.datetime(2026, 1, 1, tzinfo=dt.UTC).timestamp()
 """A clock that is earlier than this is certainly wrong: no release is that old."""
@@ -61,45 +54,6 @@ def _written_at(data_dir: Path) -> Iterator[float]:
 
 def _date(seconds: float) -> str:
     return dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%d %H:%M")
-
-
-def trust_warning(settings: DeliverySettings) -> str | None:
-    """Return a warning if a route needs certificate authorities and this machine trusts none; else None."""
-    try:
-        destinations = Routes(settings.routes).servers
-    except ConfigError:
-        return None  # reported when delivery starts
-    effects = []
-    if any(destination.mx for destination in destinations):
-        effects.append("no MTA-STS policy can be fetched, and mail to domains with a known one waits")
-    if any(destination.requirements.check is Check.NAMES for destination in destinations):
-        effects.append('mail for routes that need a valid certificate (smtps://, a login, tls = "required") waits')
-    if not effects or has_trusted_roots():
-        return None
-    return (
-        f"this machine trusts no certificate authority: {'; '.join(effects)}. Install the package ca-certificates, "
-        "or set SSL_CERT_FILE, and restart the node"
-    )
-
-
-def source_problems(settings: DeliverySettings) -> list[str]:
-    """Return an error message for each address in `delivery.source_address` that this machine does not have.
-
-    A node starts all the same: the cluster needs its vote, and the address may still come up.
-    """
-    problems = []
-    for text in settings.source_address:
-        try:
-            address = ipaddress.ip_address(text)
-        except ValueError:
-            continue  # reported by `find_problems`
-        if not is_local(str(address)):
-            problems.append(
-                f"delivery.source_address: this machine does not have the address {address}, so mail that needs it "
-                "waits, or leaves by another node; write one that `ip address` lists (behind NAT the private "
-                "one), or leave the setting out"
-            )
-    return problems
 
 
 def measure_syncs_s(data_dir: Path, sync: Callable[[int], None] = os.fdatasync) -> list[float]:

@@ -17,20 +17,21 @@ from typing import Final
 from msgspec import structs
 
 from smtpraft._version import __version__
-from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.node import ServiceHooks
 from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.errors import Stopped
-from smtpraft.node import compiled_parts, confinement, exits, logs, preflight
+from smtpraft.node import compiled_parts, confinement, exits, logs
 from smtpraft.node.daemon import Daemon
-from smtpraft.node.document.files import was_adopted
 from smtpraft.node.event_loop import loop_factory
-from smtpraft.node.settings.loading import JOIN_VARIABLE, Loaded, load, load_or_fail, read_secrets
 from smtpraft.node.systemd import ServiceManager, inherited_sockets
 from smtpraft.protocols.dkim.keys import read_keys
 from smtpraft.protocols.tls.certificates import doubts, read_certificates
 from smtpraft.runtime.sandbox import ForkServer
 from smtpraft.runtime.threads import started_pool
+from smtpraft.settings.document.files import was_adopted
+from smtpraft.settings.loading import JOIN_VARIABLE, Loaded, load, load_or_fail, read_secrets
+from smtpraft.settings.machine import source_problems, trust_warning
 
 log = logging.getLogger("smtpraft.cli.serve")
 
@@ -97,9 +98,9 @@ def _serve(arguments: Namespace) -> int:
         )
     for warning in (*loaded.warnings, *warnings, *doubts(certificates, time.time()), *confinement.warnings()):
         log.warning("%s", warning)
-    if (untrusted := preflight.trust_warning(loaded.config.delivery)) is not None:
+    if (untrusted := trust_warning(loaded.config.delivery)) is not None:
         log.warning("%s", untrusted)
-    for problem in preflight.source_problems(loaded.config.delivery):
+    for problem in source_problems(loaded.config.delivery):
         log.error("%s", problem)
     config = _limit_connections(loaded.config)
     if config is not loaded.config:

@@ -19,16 +19,16 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.node import logs
 from smtpraft.node.event_loop import loop_factory
-from smtpraft.node.signing import signer_of
-from smtpraft.node.workers.frames import RELEASE, NodeState, decode_begin
-from smtpraft.node.workers.outgoing.service import OutgoingService
-from smtpraft.node.workers.worker import GOODBYE_S, Worker
 from smtpraft.runtime.child import TaskFailed, run_as_child, supervised
 from smtpraft.runtime.environment import child_environment, command_of
 from smtpraft.runtime.frames import receive_frame
+from smtpraft.settings.signing import signer_of
+from smtpraft.workers.frames import RELEASE, NodeState, decode_begin
+from smtpraft.workers.outgoing.service import OutgoingService
+from smtpraft.workers.worker import GOODBYE_S, Worker
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""The node's gate (`node.gate`) as the sessions of one process see it.
+"""The node's gate (`settings.gate`) as the sessions of one process see it.
 
 EHLO, AUTH, MAIL and the final dot depend on the settings, so they wait during a pause. While the gate is not open, no
 mail is accepted, and none is refused for good. Commands do not wait at a node that refuses mail anyway.

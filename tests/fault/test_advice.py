@@ -18,7 +18,7 @@ import pytest
 
 from smtpraft.admin.troubles.rules import HEALTHY
 from smtpraft.control import editing
-from smtpraft.node.settings.loading import load
+from smtpraft.settings.loading import load
 from tests.rig.certificates import Authority, context
 from tests.rig.cluster.machines import Machines, loopback_machines
 from tests.rig.servers.smtp_server import Sink

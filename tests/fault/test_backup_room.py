@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.cli import main
 from smtpraft.cli.backups import rotation
+from smtpraft.client.api import ApiClient
 from tests.rig.cluster.nodes import PATIENT, Cluster, RigNode, Stage, log_of
 from tests.rig.cluster.settings import route_table
 from tests.rig.waiting import LIMIT_S, until

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.cluster.base.level import LEVEL
 from tests.rig.cluster.commands import run_at
 from tests.rig.cluster.daemon import daemon

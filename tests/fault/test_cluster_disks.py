@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.storage.writer import VOUCH_AFTER_S
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.journal import Fault

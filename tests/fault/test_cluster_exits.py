@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import Json
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.api import Json
+from smtpraft.client.exits import Exit
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.membership import command, succeed
 from tests.rig.cluster.nodes import PATIENT, Cluster, RigNode, Stage, log_of

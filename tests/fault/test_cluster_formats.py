@@ -13,11 +13,11 @@ import apsw
 import msgspec
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.cluster import Node, NodeId
 from smtpraft.cluster.base import entry_format
 from smtpraft.fastlog import crc32c
-from smtpraft.node.settings.loading import load, node_options, read_secrets
+from smtpraft.settings.loading import load, node_options, read_secrets
 from smtpraft.spool.database.store import FORMAT, meta_sum
 from smtpraft.spool.database.total import format_of
 from smtpraft.spool.machine import SpoolMachine

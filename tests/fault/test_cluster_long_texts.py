@@ -23,10 +23,10 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.delivery.content.text import PIECE_BYTES
 from smtpraft.delivery.texts.parts import CACHE_BYTES_MAX
-from smtpraft.node.workers.outgoing.service import READ_AHEAD_MAX
+from smtpraft.workers.outgoing.service import READ_AHEAD_MAX
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.fast_time import DAY_MS, FastTime
 from tests.rig.cluster.nodes import PATIENT, WAIT_S, RigNode, Stage, log_of

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.membership import add, command, found, join, launch_joining, members, succeed, voting, wipe
 from tests.rig.cluster.nodes import Stage, log_of

@@ -16,7 +16,7 @@ import apsw
 import pytest
 from msgspec.json import encode
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.healing.reinstatement import DIFFERS
 from smtpraft.cluster.snapshot.backup import check_file

@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.storage.batch import BATCH_HEADER_BYTES, BatchHeader, decode_header, encode_header
 from smtpraft.storage.segments.segment import SEGMENT_HEADER_BYTES, decode_segment_header
 from smtpraft.tools.demo.nodes import DemoNode

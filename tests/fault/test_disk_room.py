@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from tests.rig.cluster.journal import Fault
 from tests.rig.cluster.nodes import RigNode, Stage, log_of
 from tests.rig.smtp_client import RawClient

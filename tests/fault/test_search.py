@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool.types import id_of_number, number_of
 from tests.rig.cluster.commands import run

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from tests.rig import long_forms
 from tests.rig.cluster.served import Served
 from tests.rig.ports import PortBlock

@@ -21,10 +21,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from smtpraft.admin.client.exits import CommandError
+from smtpraft.acme.listener import response_to
 from smtpraft.admin.headers import readable_fields
 from smtpraft.admin.tracing.summary import subject_text
 from smtpraft.cli.sendmail.message import Author, compose
+from smtpraft.client.exits import CommandError
 from smtpraft.config import RuleSettings
 from smtpraft.delivery import addresses, bounce
 from smtpraft.delivery.attempt import Reply, answer_of
@@ -38,7 +39,6 @@ from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.delivery.tls import dane
 from smtpraft.delivery.tls.failure import TlsFailed
 from smtpraft.features import Feature
-from smtpraft.node.acme.listener import response_to
 from smtpraft.policy.filters.interface import FilteredMail, FilterFailed
 from smtpraft.policy.filters.milter import protocol as milter
 from smtpraft.policy.filters.milter.draft import HeaderTooLarge, MessageDraft

@@ -22,8 +22,8 @@ from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
-from smtpraft.node.signing import signer_of
 from smtpraft.policy.recipients.result import RecipientAnswer
+from smtpraft.settings.signing import signer_of
 from smtpraft.smtp import People, Services, server
 from smtpraft.smtp.policy import STRANGER
 from smtpraft.smtp.server import SmtpServer

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 import smtpraft
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.tools.demo.nodes import DemoCluster, DemoNode
 from tests.rig.servers.smtp_server import Sink
 from tests.rig.smtp_client import send

@@ -14,7 +14,7 @@ from typing import Final
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.config import AdminSettings, ClusterSettings, Config, NodeSettings, SmtpSettings
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.systemd import ServiceManager

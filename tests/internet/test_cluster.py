@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.servers.names import RESOLVER
 from tests.rig.smtp_client import send

@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.api import Json
+from smtpraft.client.api import Json
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.waiting import until_blocking
 

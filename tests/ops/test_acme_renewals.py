@@ -13,8 +13,8 @@ from typing import Final
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from smtpraft.acme.store import key_hash
 from smtpraft.config import Config, TlsSettings
-from smtpraft.node.acme.store import key_hash
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.acme import AcmeCluster, acme_cluster, presented, trusting_client
 from tests.rig.cluster.nodes import RigNode

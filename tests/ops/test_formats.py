@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 from cryptography.x509 import load_pem_x509_certificate
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.cli.backups.format import read_head
+from smtpraft.client.api import ApiClient
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.acme import acme_cluster, presented
 from tests.rig.cluster.commands import smtpraft

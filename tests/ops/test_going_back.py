@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from smtpraft._version import __version__
-from smtpraft.admin.client.api import ApiClient, EndpointError
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.api import ApiClient, EndpointError
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import SETTINGS
 from smtpraft.control.bundle import LATER_SETTINGS

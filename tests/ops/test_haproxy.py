@@ -18,7 +18,7 @@ from typing import Self
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.tools.demo.nodes import DemoCluster, DemoNode
 from tests.rig.cluster.served import metrics_of
 from tests.rig.namespace import own_network

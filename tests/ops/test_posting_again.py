@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from tests.manual import to_type
 from tests.rig.cluster.machines import loopback_machines
 from tests.rig.ports import reserved_port

@@ -22,7 +22,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from benches.system import postfix
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.features import Feature
 from tests.manual import ROOT, blocks, to_type
 from tests.rig.certificates import CertificateFolder

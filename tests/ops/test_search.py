@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.spool.history.keeper import TURNED_OFF
 from smtpraft.spool.history.search import NO_SUBDOMAINS
 from smtpraft.tools.demo.nodes import DemoNode

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.protocols.dkim.keys import generate
 from smtpraft.tools.demo.book import ID_FIELD, AttemptOutcome

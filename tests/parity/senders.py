@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from benches.system import postfix
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.servers import dns_server
 from tests.rig.servers.far_side import resolving

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.tools.demo.book import AttemptOutcome
 from smtpraft.tools.demo.nodes import DemoNode
 from smtpraft.tools.demo.sink import SinkSession

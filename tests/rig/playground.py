@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from tests.rig.waiting import LIMIT_S, until_blocking
 
 

@@ -10,9 +10,9 @@ import pytest
 
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.config import ClusterSettings, Config, ConfigError
-from smtpraft.node.settings.loading import load, node_options
-from smtpraft.node.settings.validation import find_problems, find_warnings
 from smtpraft.runtime.addresses import Address, parse_address
+from smtpraft.settings.loading import load, node_options
+from smtpraft.settings.validation import find_problems, find_warnings
 
 
 def write(directory: Path, text: str) -> str:

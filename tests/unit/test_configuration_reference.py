@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from smtpraft.config import SETTINGS, Config
-from smtpraft.node.settings.values import value_of
+from smtpraft.settings.values import value_of
 
 reference = pytest.importorskip("release.reference", reason="not in a tree of the source")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from smtpraft.node.settings.loading import load
+from smtpraft.settings.loading import load
 
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs" / "files.md").read_text().partition("## Begin a cluster")[2]

@@ -15,13 +15,13 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.toml_file import parse_document
 from smtpraft.cli import init
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.settings.adoption import document_of
+from smtpraft.client.toml_file import parse_document
 from smtpraft.config import SETTINGS, Config, ConfigError
-from smtpraft.node.document import edits
-from smtpraft.node.settings.loading import Loaded, with_document
+from smtpraft.settings.document import edits
+from smtpraft.settings.loading import Loaded, with_document
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder
 from tests.manual import PAGES, ROOT, blocks, prose, to_type
 

@@ -18,20 +18,23 @@ ROWS: Final = (
     ("cli",),
     ("setup", "tools"),
     ("node",),
+    ("dnscheck",),
+    ("settings", "workers"),
     ("smtp", "delivery", "admin"),
-    ("policy", "control"),
+    ("policy", "control", "acme"),
     ("spool",),
     ("cluster",),
     ("consensus", "storage"),
-    ("protocols", "runtime"),
+    ("protocols", "client"),
+    ("runtime",),
 )
 MODULES: Final = {"config", "fastlog", "types", "errors", "versions", "features", "compiled", "version"}
 """The files beside the packages. They stand below all rows."""
-EXCEPTIONS: Final = {"protocols": ("runtime",), "config": ("protocols.mail", "runtime")}
+EXCEPTIONS: Final = {"config": ("protocols.mail", "runtime")}
 
 _CORE: Final = ("fastlog", "types", "errors", "versions", "features", "compiled", "runtime")
 ONLY: Final = {
-    "admin.client": ("runtime.keyfiles",),  # commands start fast
+    "client": ("runtime.keyfiles",),  # commands start fast
     "consensus": _CORE,
     "storage": _CORE,
     "protocols.mail": ("compiled",),
@@ -43,14 +46,17 @@ ONLY: Final = {
     **dict.fromkeys(("types", "errors", "features", "compiled"), ()),
 }
 """Parts that may import less than their row allows."""
+_NODE: Final = ("node", "dnscheck", "settings", "workers", "acme", "smtp")
 NEVER: Final = {
     "delivery": ("policy", "control"),
     "smtp": ("control",),
     "admin": ("policy.filters", "policy.limits"),
-    "node": ("policy.filters",),  # they run in a process of their own
-    "node.acme": ("smtp", "delivery", "admin", "policy", "control", "spool"),
-    "tools.bench": ("node", "smtp", "delivery", "tools.simulator"),  # both use a node from outside
-    "tools.demo": ("node", "smtp", "spool", "tools.simulator", "tools.bench"),
+    **dict.fromkeys(
+        ("node", "dnscheck", "settings", "workers"), ("policy.filters",)
+    ),  # they run in a process of their own
+    "acme": ("spool",),
+    "tools.bench": (*_NODE, "delivery", "tools.simulator"),  # both use a node from outside
+    "tools.demo": (*_NODE, "spool", "tools.simulator", "tools.bench"),
     "policy.filters": ("spool",),
     "policy.limits": ("spool",),
     **dict.fromkeys(("spool", "cluster"), ("protocols.dns", "protocols.dkim", "protocols.tls")),
@@ -187,8 +193,8 @@ def test_imports_and_child_processes_point_to_lower_rows_only() -> None:
 
 
 def test_a_child_process_counts_as_an_import() -> None:
-    assert [module for _, module in started(PACKAGE / "node/document/domains.py")] == ["node.document.child"]
-    assert not may_import("control.domains", "node.document.child")
+    assert [module for _, module in started(PACKAGE / "settings/document/domains.py")] == ["settings.document.child"]
+    assert not may_import("control.domains", "settings.document.child")
     assert not may_import("smtp.session", "delivery.routes")
 
 

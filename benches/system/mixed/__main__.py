@@ -21,8 +21,8 @@ from benches.system.mixed import tables
 from benches.system.mixed.loads import LOADS
 from benches.system.mixed.machines import memory_group
 from benches.system.realmail.suite import run_isolated, why_not
-from smtpraft.admin.client.exits import CommandError
-from smtpraft.admin.client.output import print_rows
+from smtpraft.client.exits import CommandError
+from smtpraft.client.output import print_rows
 from smtpraft.tools.bench import figures as kept
 from smtpraft.tools.bench.run import run
 from smtpraft.tools.bench.suite import BenchFailed, BenchPlan

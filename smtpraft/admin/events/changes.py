@@ -16,13 +16,13 @@ from msgspec.structs import asdict
 
 from smtpraft.admin.access import is_local, names_of
 from smtpraft.admin.caller import caller_of
-from smtpraft.admin.client.api import SUDO_USER_HEADER
 from smtpraft.admin.control.invitations import InviteRequest
 from smtpraft.admin.control.tokens import AddTokenRequest
 from smtpraft.admin.people.imports import DeletedImportedView, ImportedRowsView, ImportRowsRequest, SourceRequest
 from smtpraft.admin.people.lists import AddToListRequest, ChangedListView
 from smtpraft.admin.queue import QueueChangeRequest, QueueChangeView
 from smtpraft.admin.troubles.condition import abridged
+from smtpraft.client.api import SUDO_USER_HEADER
 from smtpraft.control.named_tokens import shown_expiry
 from smtpraft.protocols.mail.programurl import with_shown_urls
 from smtpraft.spool.types import parse_message_id

@@ -12,13 +12,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from smtpraft.admin.client.api import ApiClient, Json
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, printable
 from smtpraft.cli.backups import rotation
 from smtpraft.cli.backups.format import encode_head
 from smtpraft.cli.backups.snapshot import MAKE_S, facts, fetch_snapshot, new_file
 from smtpraft.cli.secrets.requests import on_socket
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, printable
 from smtpraft.cluster.snapshot.backup import BadSnapshotFile, SnapshotCheck
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.control.backups import PROBLEM_MAX

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.backups.snapshot import facts, options_of, restore_into
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage, SeveralHistories
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.exits import CONFLICT_FILE

@@ -14,20 +14,20 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from smtpraft.admin.client.api import ApiClient, endpoints_from, token_from
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable
 from smtpraft.cli.backups.backup import Meter
 from smtpraft.cli.backups.format import read_head
 from smtpraft.cli.backups.snapshot import facts
 from smtpraft.cli.members.invite import print_invitations
+from smtpraft.client.api import ApiClient, endpoints_from, token_from
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable
 from smtpraft.cluster.snapshot.backup import STATE_FILE, BadSnapshotFile, install_state, read_state, state_file
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.config import ConfigError
 from smtpraft.control.backups import restored_command
 from smtpraft.control.bundle import Bundle, read_bundle
-from smtpraft.node.settings.loading import load_or_fail, read_secrets, with_document
 from smtpraft.runtime.files import sync_directory
+from smtpraft.settings.loading import load_or_fail, read_secrets, with_document
 from smtpraft.setup.checks.next_steps import what_is_left
 from smtpraft.setup.provision.founding import NewCluster
 from smtpraft.setup.provision.machine import NewMachine, answer, progress

@@ -11,10 +11,10 @@ import time
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable
 from smtpraft.cli.backups.format import read_head
 from smtpraft.cli.backups.snapshot import MAKE_S
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable
 from smtpraft.cluster.snapshot.backup import BadSnapshotFile, read_state
 from smtpraft.control.snapshot_room import NoSnapshotRoom, RoomFacts
 

@@ -13,10 +13,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows
 from smtpraft.cli.backups.format import MAGIC, read_head
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows
 from smtpraft.cluster.snapshot.backup import BadSnapshotFile, check_file, read_header, read_state
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.runtime.files import sync_directory
@@ -115,7 +115,7 @@ def options_of(config_path: str | None) -> NodeOptions:
         CommandError: the configuration cannot be used, or is that of a node that joins a running cluster.
     """
     from smtpraft.config import ConfigError
-    from smtpraft.node.settings.loading import load_or_fail, node_options
+    from smtpraft.settings.loading import load_or_fail, node_options
 
     try:
         options = node_options(load_or_fail(config_path, as_unit=True).config, None)
@@ -132,11 +132,11 @@ def restore_into(file: str, config_path: str | None) -> dict[str, object]:
     Raises:
         CommandError: the restore failed. Anything that it had created is removed.
     """
+    from smtpraft.acme.store import FOLDER as ACME_FOLDER
     from smtpraft.cluster.snapshot.backup import CannotRestore
     from smtpraft.cluster.snapshot.backup import restore as restore_node
     from smtpraft.errors import SmtpRaftError
-    from smtpraft.node.acme.store import FOLDER as ACME_FOLDER
-    from smtpraft.node.settings.comparison.exchange import FILE_NAME as MEMBER_SETTINGS
+    from smtpraft.settings.comparison.exchange import FILE_NAME as MEMBER_SETTINGS
     from smtpraft.spool.machine import SpoolMachine
 
     options = options_of(config_path)

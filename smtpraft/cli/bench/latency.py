@@ -10,10 +10,10 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import as_json, print_json
 from smtpraft.cli.bench.report import LatencyReport
 from smtpraft.cli.people.passwords import new_password
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import as_json, print_json
 from smtpraft.cluster.base.addresses import split_address
 from smtpraft.config import ConfigError
 from smtpraft.runtime.keyfiles.files import UnusableFile

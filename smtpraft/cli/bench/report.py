@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from smtpraft.admin.client.output import print_rows, printable
+from smtpraft.client.output import print_rows, printable
 from smtpraft.tools.bench import svg
 from smtpraft.tools.bench.figures import percentile
 from smtpraft.tools.bench.openloop import LatencyPlan, LatencyRun, ServerTally

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.cli.people.commands import PAGE
+from smtpraft.client.api import ApiClient
 from smtpraft.config import Config
 from smtpraft.policy.recipients.aliases import AliasDraft
 from smtpraft.policy.recipients.expansion import ExpansionError

@@ -16,10 +16,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient, EndpointError
-from smtpraft.admin.client.exits import CommandError
-from smtpraft.admin.client.local_node import config_files, unit_variables
-from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.admin.links import LINKS_S
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults, time_left
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
@@ -27,12 +23,17 @@ from smtpraft.cli.checks import members
 from smtpraft.cli.checks.settings import ConfigReview, review
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings.effective import passwords_of
+from smtpraft.client.api import ApiClient, EndpointError
+from smtpraft.client.exits import CommandError
+from smtpraft.client.local_node import config_files, unit_variables
+from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.control.program_routes import program_routes
-from smtpraft.node.dnscheck.certified import certificates_in
-from smtpraft.node.dnscheck.survey import DnsSurvey, survey
-from smtpraft.node.preflight import clock_problem, trust_warning
+from smtpraft.dnscheck.certified import certificates_in
+from smtpraft.dnscheck.survey import DnsSurvey, survey
+from smtpraft.node.preflight import clock_problem
 from smtpraft.protocols.mail.mailbox import canonical_address
 from smtpraft.runtime.service_manager import BY_HAND, manager
+from smtpraft.settings.machine import trust_warning
 from smtpraft.setup.checks import ports, servers
 from smtpraft.setup.checks.envelopes import KnownAddresses, provider_findings
 from smtpraft.setup.checks.filters import filter_findings

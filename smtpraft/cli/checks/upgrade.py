@@ -1,7 +1,7 @@
 """The steps of the changelog's "What you must do" that concern one node's cluster, for `config check`.
 
 They are named while the node runs an earlier release, or holds the level. A state that is a fault in every release has
-its warning in `node/settings/advice.py` instead.
+its warning in `settings/advice.py` instead.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from collections.abc import Iterator
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError
 from smtpraft.cli.checks.send_rights import lost_rights
 from smtpraft.cli.settings import remote
 from smtpraft.cli.settings.effective import client_for
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import RouteKind, Routes
 from smtpraft.node import hold_level
-from smtpraft.node.document.files import was_adopted
-from smtpraft.node.settings.loading import Loaded
-from smtpraft.node.settings.routing import is_trial
+from smtpraft.settings.document.files import was_adopted
+from smtpraft.settings.loading import Loaded
+from smtpraft.settings.routing import is_trial
 
 _CHANGELOG: Final = "`smtpraft help manual changelog` explains these steps of the upgrade"
 

@@ -7,9 +7,9 @@ import time
 from argparse import Namespace
 from typing import Any
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse
-from smtpraft.admin.client.exits import Exit
-from smtpraft.admin.client.output import print_json, show, show_rows
+from smtpraft.client.api import ApiClient, HttpResponse
+from smtpraft.client.exits import Exit
+from smtpraft.client.output import print_json, show, show_rows
 from smtpraft.runtime.service_manager import manager
 
 

@@ -20,8 +20,8 @@ from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.base.addresses import split_address
 from smtpraft.cluster.network.handshake import Reason
 from smtpraft.cluster.operations.changes import NO_PARTNER
@@ -30,8 +30,8 @@ from smtpraft.config import Config, ConfigError
 from smtpraft.control.invitation_text import TEXT_MAX, InvitationText
 from smtpraft.control.join_protocol import MACHINE_KEY_BYTES, Admitted, JoinRequest, Refused, Welcome, guest_of
 from smtpraft.errors import SmtpRaftError
-from smtpraft.node.settings.advice import advise
-from smtpraft.node.settings.loading import load_or_fail, with_document
+from smtpraft.settings.advice import advise
+from smtpraft.settings.loading import load_or_fail, with_document
 from smtpraft.setup.checks.next_steps import what_is_left
 from smtpraft.setup.provision.founding import MARK_FILE
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder, progress

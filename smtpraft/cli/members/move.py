@@ -22,21 +22,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient, Json
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import ETC, config_files
-from smtpraft.admin.client.output import escape_lines, print_json
 from smtpraft.cli.secrets.requests import on_socket, result_of
 from smtpraft.cli.settings.files import rewrite, writing
 from smtpraft.cli.settings.remote import read
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ETC, config_files
+from smtpraft.client.output import escape_lines, print_json
 from smtpraft.cluster.base.addresses import Peer, parse_peer
 from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.control import editing
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.delivery.smtp.source import is_local
-from smtpraft.node.settings.loading import load_or_fail, with_document
 from smtpraft.runtime.addresses import format_address, host_of, is_loopback, parse_address
 from smtpraft.runtime.service_manager import has_systemd
+from smtpraft.settings.loading import load_or_fail, with_document
 from smtpraft.setup.provision import install
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder, answer, progress
 from smtpraft.setup.provision.moving import as_config, hosts_of, is_at_same_place, moved, on_loopback

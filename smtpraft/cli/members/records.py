@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError
 from smtpraft.cluster.base.addresses import parse_listen
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
-from smtpraft.node.dnscheck.certified import certificates_of, common_name
-from smtpraft.node.dnscheck.needed import HELO_SPF, PREFERENCE
-from smtpraft.node.dnscheck.nodes import fetch_identities
-from smtpraft.node.dnscheck.record import in_zone
-from smtpraft.node.settings.advice import is_public_hostname
+from smtpraft.dnscheck.certified import certificates_of, common_name
+from smtpraft.dnscheck.needed import HELO_SPF, PREFERENCE
+from smtpraft.dnscheck.nodes import fetch_identities
+from smtpraft.dnscheck.record import in_zone
+from smtpraft.settings.advice import is_public_hostname
 
 _DOMAINS_SHOWN: Final = 20
 

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, NoReturn
 
-from smtpraft.admin.client.exits import Exit
-from smtpraft.admin.client.output import printable
 from smtpraft.cli.parser.postfix import ALIASES
 from smtpraft.cli.reference.grammar import DeclaredParser, read
+from smtpraft.client.exits import Exit
+from smtpraft.client.output import printable
 
 _CHANGE_NOTHING: Final = frozenset(
     {"status", "health", "check", "top", "events", "report", "where", "dns", "wal", "demo", "bench", "simulate"}

@@ -8,10 +8,10 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, JsonValue, Result
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable, show, show_rows
 from smtpraft.cli.people.passwords import new_password
+from smtpraft.client.api import ApiClient, HttpResponse, Json, JsonValue, Result
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable, show, show_rows
 
 PAGE: Final = 1000
 _STATUSES: Final = {400: Exit.USAGE, 404: Exit.NO_SUCH, 409: Exit.FAILED}

@@ -10,13 +10,13 @@ from argparse import Namespace
 from collections.abc import Sequence
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient, Json
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import show, show_rows
-from smtpraft.admin.client.textfile import check_counts
 from smtpraft.cli.people.commands import change, listed, warn, when
 from smtpraft.cli.people.exchange import exchange_addresses
 from smtpraft.cli.people.sources import NAMED_MAX, Import, InputRow, print_left_out, read_input
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import show, show_rows
+from smtpraft.client.textfile import check_counts
 from smtpraft.policy.rules.listindex import ALLOW, BLOCK, BLOCK_FROM, BUILT_IN, canonical_entry, is_network
 from smtpraft.policy.rules.lists import COMMENT_CHARS_MAX, ENTRIES_MAX
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from smtpraft.admin.client.textfile import check_counts
+from smtpraft.client.textfile import check_counts
 from smtpraft.protocols.mail.mailbox import canonical_address, complete
 from smtpraft.spool.records import KEPT_RECORDS_MAX
 

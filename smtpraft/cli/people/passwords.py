@@ -6,8 +6,8 @@ import getpass
 import sys
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.textfile import read_text
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.textfile import read_text
 from smtpraft.policy.logins.imported import IS_A_HASH, looks_like_hash
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.runtime.keyfiles.secrets import parse_password

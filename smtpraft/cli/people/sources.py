@@ -25,11 +25,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, Result
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, printable
-from smtpraft.admin.client.textfile import read_text
 from smtpraft.cli.people.commands import PAGE, change, result_of, warn
+from smtpraft.client.api import ApiClient, HttpResponse, Json, Result
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, printable
+from smtpraft.client.textfile import read_text
 from smtpraft.spool.importing import SOURCE_CHARS_MAX, USERS_PER_BATCH, Overwrite, RowResult
 from smtpraft.spool.records import BATCH_RECORDS_MAX
 

@@ -6,9 +6,9 @@ import argparse
 import shlex
 from typing import Final
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.reference.grammar import DeclaredParser, Subcommand, read, walk
+from smtpraft.client.exits import Exit
 
 SHELLS: Final = ("bash", "zsh", "fish")
 _FILES: Final = ("FILE", "DIR", "DATA_DIR", "NEW.toml")

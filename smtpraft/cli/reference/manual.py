@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.helptext import HTML_MANUAL
 from smtpraft.cli.parser.postfix import EQUIVALENTS
@@ -20,6 +19,7 @@ from smtpraft.cli.reference.grammar import (
     read,
     walk,
 )
+from smtpraft.client.exits import Exit
 
 _STATUSES: Final = (
     ("0", "success"),

@@ -11,19 +11,19 @@ from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
-from smtpraft.admin.client import local_node
-from smtpraft.admin.client.api import ApiClient, Json
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, show, show_rows
 from smtpraft.cli.secrets.requests import on_socket, result_of
+from smtpraft.client import local_node
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, show, show_rows
 from smtpraft.config import ConfigError, DkimKeySettings
 from smtpraft.control.editing import as_toml
-from smtpraft.node.dnscheck.record import in_zone
-from smtpraft.node.document.files import was_adopted
-from smtpraft.node.settings.loading import key_name_problems
-from smtpraft.node.settings.values import SECONDS, value_of
+from smtpraft.dnscheck.record import in_zone
 from smtpraft.protocols.dkim.keys import read_keys
 from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.settings.document.files import was_adopted
+from smtpraft.settings.loading import key_name_problems
+from smtpraft.settings.values import SECONDS, value_of
 from smtpraft.setup.provision.keys import KEY_GROUP, new_dkim_key, share_with_unit, write_private
 from smtpraft.setup.provision.plan import KEYS
 

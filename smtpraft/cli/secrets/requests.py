@@ -6,9 +6,9 @@ import sys
 from dataclasses import replace
 from typing import Any
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable
+from smtpraft.client.api import ApiClient, HttpResponse
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable
 
 
 def on_socket(client: ApiClient) -> ApiClient:

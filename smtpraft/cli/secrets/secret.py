@@ -6,11 +6,11 @@ import sys
 from argparse import Namespace
 from base64 import b64encode
 
-from smtpraft.admin.client.api import ApiClient, Json
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable, show, show_rows
 from smtpraft.cli.people.passwords import given_password
 from smtpraft.cli.secrets.requests import on_socket, result_of
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable, show, show_rows
 from smtpraft.runtime.service_manager import manager
 
 

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from smtpraft.admin.client import local_node
 from smtpraft.cli.sendmail.machinefile import read_machine_file
+from smtpraft.client import local_node
 from smtpraft.protocols.mail.aliastext import ENTRY, logical_lines, read_addresses
 from smtpraft.protocols.mail.hostdomain import is_own_name
 from smtpraft.protocols.mail.mailbox import split, unquoted

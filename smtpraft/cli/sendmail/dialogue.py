@@ -14,9 +14,9 @@ import threading
 from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import REPLY_S, REPLY_WITH_OTHERS_S, NoReply, SubmissionConnection
+from smtpraft.client.exits import CommandError, Exit
 
 _BLOCK_BYTES: Final = 64 * 1024
 _BARE_LF: Final = re.compile(rb"(?<!\r)\n")

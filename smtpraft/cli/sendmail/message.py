@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import BinaryIO, Final, NamedTuple
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.aliases import MachineAliases
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.protocols.mail import header
 from smtpraft.protocols.mail.addresslist import read_list
 from smtpraft.protocols.mail.lineends import crlf

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.client.exits import CommandError, Exit
 
 
 class SendmailOption(NamedTuple):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient, Json
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.endpoints import with_client
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.queue import mailq
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import Exit
 
 _IDS_AT_ONCE: Final = 1000
 

@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import (
@@ -29,6 +28,7 @@ from smtpraft.cli.sendmail.submission import (
     submit,
     xtext,
 )
+from smtpraft.client.exits import Exit
 
 _STATUS: Final = re.compile(r"5\.[0-9]{1,3}\.[0-9]{1,3}\b")  # RFC 3463
 

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from smtpraft.admin.client import local_node
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.machinefile import read_machine_file
+from smtpraft.client import local_node
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.protocols.mail.mailbox import dns_name
 
 SERVERS_FILE: Final = "smtp-servers"
@@ -85,7 +85,7 @@ def _local_nodes(environ: Mapping[str, str], warn: Callable[[str], None]) -> lis
     """Return the nodes with valid files. If there is none, use the valid lines of the others: their nodes may run."""
     valid, faulty = [], []
     for file in local_node.config_files(None, environ):
-        from smtpraft.admin.client.toml_file import read_document  # `tomllib` is a tenth of `sendmail`'s time
+        from smtpraft.client.toml_file import read_document  # `tomllib` is a tenth of `sendmail`'s time
 
         _, document, problems = read_document(file)
         node = local_node.LocalNode(Path(file), document, environ)

@@ -15,19 +15,19 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import config_files, unit_variables
-from smtpraft.admin.client.output import printable, show
-from smtpraft.admin.client.toml_file import read_document
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings import files, remote
 from smtpraft.cli.settings.effective import is_member
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import config_files, unit_variables
+from smtpraft.client.output import printable, show
+from smtpraft.client.toml_file import read_document
 from smtpraft.config import ROUTE_SECRETS, SETTINGS, DkimKeySettings
 from smtpraft.control import editing
-from smtpraft.node.settings.loading import ENVIRONMENT_PREFIX, Loaded, load_or_fail
 from smtpraft.runtime.files import sync_directory
 from smtpraft.runtime.service_manager import manager
+from smtpraft.settings.loading import ENVIRONMENT_PREFIX, Loaded, load_or_fail
 from smtpraft.setup.provision.keys import share_with_unit
 from smtpraft.setup.provision.plan import KEYS
 

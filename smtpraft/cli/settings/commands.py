@@ -18,17 +18,17 @@ from argparse import Namespace
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import config_files
-from smtpraft.admin.client.output import may_ask, print_json, show_rows
-from smtpraft.admin.client.toml_file import read_document
 from smtpraft.cli.settings import remote
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import config_files
+from smtpraft.client.output import may_ask, print_json, show_rows
+from smtpraft.client.toml_file import read_document
 from smtpraft.config import SETTINGS
 from smtpraft.control import editing
-from smtpraft.node.document import edits
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.protocols.mail.programurl import with_shown_urls
+from smtpraft.settings.document import edits
 
 _MAY_HOLD_KEYS: Final = ("smtp.blocklists", "smtp.handlers")  # the read-only token sees summaries, in events
 

@@ -15,11 +15,11 @@ import tempfile
 from argparse import Namespace
 from pathlib import Path
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.toml_file import parse_document
 from smtpraft.cli.settings import remote
 from smtpraft.cli.settings.commands import read_text
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.toml_file import parse_document
 from smtpraft.control.editing import normalized
 
 

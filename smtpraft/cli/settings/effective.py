@@ -10,19 +10,19 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from urllib.parse import quote
 
-from smtpraft.admin.client.api import ApiClient, endpoints_from, tls_from, token_from
-from smtpraft.admin.client.exits import CommandError
-from smtpraft.admin.client.toml_file import parse_document
 from smtpraft.cli.settings import remote
+from smtpraft.client.api import ApiClient, endpoints_from, tls_from, token_from
+from smtpraft.client.exits import CommandError
+from smtpraft.client.toml_file import parse_document
 from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.delivery.loops import alias_warnings
 from smtpraft.delivery.routes import Routes
-from smtpraft.node.document.files import KEYS, ignored_settings, was_adopted, with_placeholders
-from smtpraft.node.settings.advice import advise
-from smtpraft.node.settings.loading import DOCUMENT, Loaded, with_document
-from smtpraft.node.settings.validation import find_warnings
 from smtpraft.policy.recipients.expansion import ExpansionError, expanded
 from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain
+from smtpraft.settings.advice import advise
+from smtpraft.settings.document.files import KEYS, ignored_settings, was_adopted, with_placeholders
+from smtpraft.settings.loading import DOCUMENT, Loaded, with_document
+from smtpraft.settings.validation import find_warnings
 
 
 @dataclass(frozen=True, slots=True)

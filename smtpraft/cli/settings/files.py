@@ -9,9 +9,9 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.node.settings.loading import examine
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.runtime.files import sync_directory
+from smtpraft.settings.loading import examine
 from smtpraft.setup.provision.keys import write_private
 
 

@@ -8,17 +8,17 @@ from argparse import Namespace
 
 import msgspec
 
-from smtpraft.admin.client import local_node
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable, write_content
 from smtpraft.cli.checks.settings import review
 from smtpraft.cli.checks.upgrade import upgrade_steps
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings import remote
 from smtpraft.cli.settings.effective import alias_doubts, in_effect
+from smtpraft.client import local_node
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows, printable, write_content
 from smtpraft.config import SETTINGS, configured_filters
 from smtpraft.control.editing import as_toml
-from smtpraft.node.settings.loading import load_or_fail
+from smtpraft.settings.loading import load_or_fail
 
 
 def check(arguments: Namespace) -> int:

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, warn_stale
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable, show
+from smtpraft.client.api import ApiClient, HttpResponse, warn_stale
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable, show
 from smtpraft.runtime.service_manager import manager
 
 Answer = dict[str, Any]

@@ -46,9 +46,9 @@ from smtpraft.delivery.smtp.session import STARTTLS
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
 from smtpraft.node.monitoring.copies import copies_view
 from smtpraft.node.monitoring.parts import MonitoredNode
-from smtpraft.node.preflight import source_problems
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.protocols.mail.mailboxstate import MailboxState
+from smtpraft.settings.machine import source_problems
 
 DESTINATIONS_MAX: Final = 1000  # the busiest
 ROUTES_MAX: Final = 100  # failing ones, for each cause and level

@@ -36,10 +36,10 @@ from smtpraft.admin.tracing.summary import Summaries
 from smtpraft.admin.troubles import condition
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.control.keys import KeyState
+from smtpraft.dnscheck.process import DnsCheckRequest, check_dns, failed_check
 from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.features import Feature
 from smtpraft.node.monitoring.condition import OwnCondition
-from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns, failed_check
 from smtpraft.node.monitoring.last_deliveries import LastDeliveries
 from smtpraft.node.monitoring.parts import MonitoredNode
 from smtpraft.node.monitoring.readings import Readings

@@ -9,14 +9,14 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError
-from smtpraft.admin.client.output import printable
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError
+from smtpraft.client.output import printable
 from smtpraft.config import Config
-from smtpraft.node.dnscheck.certified import certificates_in
-from smtpraft.node.dnscheck.record import RecordState
-from smtpraft.node.dnscheck.survey import DnsSurvey, survey, takes_logins
+from smtpraft.dnscheck.certified import certificates_in
+from smtpraft.dnscheck.record import RecordState
+from smtpraft.dnscheck.survey import DnsSurvey, survey, takes_logins
 from smtpraft.runtime.addresses import is_loopback
 from smtpraft.setup.checks.records import record_fault
 

@@ -13,8 +13,8 @@ import socket
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
-from smtpraft.admin.client.local_node import dialled
 from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown, warning
+from smtpraft.client.local_node import dialled
 from smtpraft.config import LETS_ENCRYPT, PORT_ROLES, Config, ListenerRole, parse_listener
 from smtpraft.delivery.attempt import DestinationFailed
 from smtpraft.delivery.routes import SMTP_PORT
@@ -22,8 +22,8 @@ from smtpraft.delivery.smtp.session import STARTTLS, OutgoingSession, Server, Ti
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.requirements import PLAIN, Check, TlsRequirements, Use
-from smtpraft.node.dnscheck.needed import MailHost
-from smtpraft.node.dnscheck.survey import DnsSurvey
+from smtpraft.dnscheck.needed import MailHost
+from smtpraft.dnscheck.survey import DnsSurvey
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.addresses import Address, parse_address
 

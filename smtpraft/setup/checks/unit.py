@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.local_node import system_root
+from smtpraft.client.local_node import system_root
 from smtpraft.config import ROUTE_SECRETS, Config
 from smtpraft.runtime.keyfiles.files import directories_to
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from smtpraft.admin.client.textfile import check_counts
+from smtpraft.client.textfile import check_counts
 from smtpraft.protocols.mail.aliastext import ENTRY, logical_lines, read_addresses
 from smtpraft.protocols.mail.mailbox import canonical_address, complete
 from smtpraft.spool.records import KEPT_RECORDS_MAX

@@ -44,8 +44,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import printable
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable
 from smtpraft.setup.postfix.certificates import carry_certificates
 from smtpraft.setup.postfix.domains import AddressClass, Routing, classify_domains
 from smtpraft.setup.postfix.folder import Folder

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.config import Config
-from smtpraft.node.settings.validation import find_problems
+from smtpraft.settings.validation import find_problems
 from smtpraft.setup.postfix.parameters import Parameters
 from smtpraft.setup.provision.plan import ClusterPlan
 

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from smtpraft.config import DkimKeySettings
-from smtpraft.node.settings.loading import key_name_problems
 from smtpraft.protocols.dkim.keys import UnusableKey, load
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.runtime.keyfiles.pem import read_private_key
+from smtpraft.settings.loading import key_name_problems
 from smtpraft.setup.postfix.parameters import Parameters
 from smtpraft.setup.postfix.report import problem_of
 from smtpraft.setup.postfix.syntax import words

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.setup.postfix.folder import ORIGINAL, Folder
 from smtpraft.setup.postfix.report import Harmless, Report

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import RuleSettings
 from smtpraft.policy.rules.flaws import rule_flaws
 from smtpraft.policy.rules.patterns import RELAY_NETWORKS, STRANGERS, USERS

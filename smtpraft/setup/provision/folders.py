@@ -17,10 +17,10 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import ALIASES_FILE
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ALIASES_FILE
 from smtpraft.config import Config, ConfigError
-from smtpraft.node.settings.loading import load
+from smtpraft.settings.loading import load
 from smtpraft.setup.provision.keys import SECRET_FILES, new_secret, write_private
 from smtpraft.setup.provision.plan import KEYS, ClusterPlan, PlannedNode
 from smtpraft.setup.provision.text import configuration_text

@@ -15,15 +15,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import ALIASES_FILE, ETC
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ALIASES_FILE, ETC
 from smtpraft.config import Config, ConfigError, parse_listener
 from smtpraft.delivery.internet.reserved import ip_address_in
 from smtpraft.delivery.smtp.source import is_local
-from smtpraft.node.settings.loading import load
 from smtpraft.runtime.addresses import Address, parse_address
 from smtpraft.runtime.files import replace_file
 from smtpraft.runtime.service_manager import has_systemd, manager
+from smtpraft.settings.loading import load
 from smtpraft.setup.provision import units
 from smtpraft.setup.provision.folders import create_all
 from smtpraft.setup.provision.keys import SECRET_FILES, share_key_folder, share_with_unit

@@ -9,8 +9,8 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import ETC
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ETC
 from smtpraft.protocols.dkim.keys import generate, load, record_of
 from smtpraft.setup.provision.plan import KEYS
 

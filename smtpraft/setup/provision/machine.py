@@ -27,13 +27,13 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from smtpraft.admin.client.api import ApiClient, EndpointError
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.local_node import ALIASES_FILE, ETC
-from smtpraft.admin.client.output import printable
-from smtpraft.admin.client.toml_file import read_document
 from smtpraft.admin.server import SOCKET_PATH_BYTES_MAX
 from smtpraft.admin.troubles.findings import CheckLevel
+from smtpraft.client.api import ApiClient, EndpointError
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ALIASES_FILE, ETC
+from smtpraft.client.output import printable
+from smtpraft.client.toml_file import read_document
 from smtpraft.config import SETTINGS, Config, RouteSettings
 from smtpraft.control import editing
 from smtpraft.control.bundle import Bundle

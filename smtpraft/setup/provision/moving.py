@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import SETTINGS, Config, parse_listener
 from smtpraft.control.bundle import Bundle, map_files
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved

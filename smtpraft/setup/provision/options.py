@@ -12,12 +12,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import SETTINGS
 from smtpraft.delivery.internet.reserved import is_reserved
-from smtpraft.node.settings.advice import is_public_hostname
-from smtpraft.node.settings.values import value_of
 from smtpraft.protocols.mail.mailbox import dns_name
+from smtpraft.settings.advice import is_public_hostname
+from smtpraft.settings.values import value_of
 from smtpraft.setup.provision.plan import PlannedNode
 
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")  # RFC 1123 §2.1

@@ -6,7 +6,7 @@ import ipaddress
 from dataclasses import dataclass, field
 from typing import Final
 
-from smtpraft.admin.client.local_node import ETC
+from smtpraft.client.local_node import ETC
 from smtpraft.config import DkimKeySettings, RouteSettings
 
 KEYS: Final = "keys"

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from smtpraft.admin.client.output import escape_lines
+from smtpraft.client.output import escape_lines
 from smtpraft.config import Config
-from smtpraft.node.dnscheck.needed import MailHost
-from smtpraft.node.dnscheck.planned import planned_records
-from smtpraft.node.dnscheck.record import DnsRecord, in_zone
-from smtpraft.node.dnscheck.spf import with_addresses
-from smtpraft.node.dnscheck.survey import wanted_domains
+from smtpraft.dnscheck.needed import MailHost
+from smtpraft.dnscheck.planned import planned_records
+from smtpraft.dnscheck.record import DnsRecord, in_zone
+from smtpraft.dnscheck.spf import with_addresses
+from smtpraft.dnscheck.survey import wanted_domains
 from smtpraft.protocols.dns.spfrecord import VERSION
 from smtpraft.setup.provision.plan import PlannedNode
 

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.client.exits import CommandError, Exit
 
 SHIPPED: Final = Path(__file__).with_name("systemd")
 CREATE_USER: Final = SHIPPED / "create-user"

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from smtpraft.admin.client.api import ApiClient, EndpointError, HttpResponse, Json
+from smtpraft.client.api import ApiClient, EndpointError, HttpResponse, Json
 from smtpraft.tools.bench.load import SENDER, header_section
 from smtpraft.tools.bench.processes import tree_seconds, wait_idle
 from smtpraft.tools.bench.session import SmtpServerAccess, open_session

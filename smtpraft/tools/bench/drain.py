@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.runtime.ports import free_ports
 from smtpraft.tools.bench import load
 from smtpraft.tools.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget

@@ -12,7 +12,7 @@ from typing import Final
 
 import uvloop
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.tools.bench.cluster import ELECTION_MAX_MS, BenchCluster
 from smtpraft.tools.bench.load import header_section
 from smtpraft.tools.bench.suite import BenchFailed, BenchPlan

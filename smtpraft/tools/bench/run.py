@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from smtpraft._version import __version__
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows
 from smtpraft.errors import SmtpRaftError
 from smtpraft.fastlog import COMPILED
 from smtpraft.runtime.addresses import host_and_port

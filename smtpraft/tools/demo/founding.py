@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient, Json
+from smtpraft.client.api import ApiClient, Json
 from smtpraft.control import editing
 from smtpraft.tools.demo.nodes import START_TIMEOUT_S, DemoNode
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient, EndpointError, Json
+from smtpraft.client.api import ApiClient, EndpointError, Json
 from smtpraft.runtime.environment import command_of, search_path
 from smtpraft.runtime.ports import free_ports
 

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NoReturn
 
-from smtpraft.admin.client.output import printable, show
+from smtpraft.client.output import printable, show
 from smtpraft.compiled import VARIABLES
 from smtpraft.runtime.environment import command_of
 from smtpraft.runtime.ports import free_port

@@ -16,8 +16,8 @@ from typing import Final, TypeVar
 
 import uvloop
 
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows
 from smtpraft.runtime.ports import free_ports
 from smtpraft.tools.demo.book import AttemptLog, AttemptOutcome, Kill
 from smtpraft.tools.demo.messages import demo_messages

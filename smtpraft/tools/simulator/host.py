@@ -20,7 +20,7 @@ from smtpraft.consensus import ConfState, LogLost
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import Fatal, Removed
 from smtpraft.fastlog import Log
-from smtpraft.node.settings.comparison import exchange
+from smtpraft.settings.comparison import exchange
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage import HardState, Identity, IdentityRecord, MemberStatus, Recovery, WalFailed, WalFull
 from smtpraft.storage.batch import BATCH_ALIGN_BYTES

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from smtpraft.node.cluster_view import QUORUM_GRACE_S
+from smtpraft.settings.document.confirmation import QUORUM_GRACE_S
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.host import Host
 from smtpraft.tools.simulator.mail.traffic import MailTraffic

@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.admin.kv import KeyHandlers
 from smtpraft.admin.members import MemberHandlers
 from smtpraft.admin.metrics import queue_metrics, raft_metrics
@@ -20,6 +19,7 @@ from smtpraft.admin.status import ProbeHandlers, StatusHandlers
 from smtpraft.admin.troubles.readiness import LEVEL_WAIT_S, Readiness
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli.parser import build_parser
+from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.sender import Copy

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.server import Admin
 from smtpraft.cli import queue, status
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import AdminSettings, ConfigError
 from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.spool.commands import DELETE, FLUSH, HOLD

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.sendmail import queue as sendmail_queue
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import RuleSettings
 from smtpraft.features import Feature

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from smtpraft.admin import overview
-from smtpraft.admin.client import local_node
+from smtpraft.client import local_node
 from smtpraft.config import (
     AdminSettings,
     ClusterSettings,

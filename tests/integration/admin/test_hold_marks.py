@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.features import Feature
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import daemon

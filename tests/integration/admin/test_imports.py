@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.features import Feature
 from smtpraft.node.daemon import Daemon

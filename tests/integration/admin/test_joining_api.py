@@ -17,7 +17,7 @@ from smtpraft.config import (
     RouteSettings,
     SmtpSettings,
 )
-from smtpraft.node.document import follower
+from smtpraft.settings.document import follower
 from smtpraft.spool.history import search
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, endpoint, started

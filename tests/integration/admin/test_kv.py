@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.admin.kv import KeyHandlers
 from smtpraft.admin.server import Admin
 from smtpraft.cli import main
+from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.cluster import Node, NodeId, NodeOptions, derive_cluster_id
 from smtpraft.config import AdminSettings
 from smtpraft.spool.kv_client import KeyValues

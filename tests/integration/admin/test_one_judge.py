@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client import local_node
 from smtpraft.admin.troubles import rules
 from smtpraft.admin.troubles.rules import ClusterFacts, TroubleView
+from smtpraft.client import local_node
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import daemon, endpoint
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.admin.tracing import outcomes
 from smtpraft.admin.tracing.outcomes import OutcomeHandlers
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.node.daemon import Daemon
 from smtpraft.spool.types import Envelope

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool import recordclient
 from tests.rig.cluster.commands import typed

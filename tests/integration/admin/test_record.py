@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from msgspec import Struct
 
-from smtpraft.admin.client.api import SUDO_USER_HEADER
 from smtpraft.admin.control.invitations import InviteRequest
 from smtpraft.admin.control.tokens import AddTokenRequest
 from smtpraft.admin.destinations import DestinationRequest
@@ -18,6 +17,7 @@ from smtpraft.admin.people.imports import ImportRowsRequest
 from smtpraft.admin.people.lists import AddToListRequest
 from smtpraft.admin.queue import QueueChangeRequest, QueueChangeView
 from smtpraft.admin.tracing.search import FilterView
+from smtpraft.client.api import SUDO_USER_HEADER
 from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.features import Feature
 from smtpraft.spool import records

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from smtpraft.admin import server
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.queue import QueueHandlers
+from smtpraft.client.api import ApiClient
 from smtpraft.cluster import Node, NodeId, NodeOptions, derive_cluster_id
 from smtpraft.cluster.state import applier
 from smtpraft.config import AdminSettings

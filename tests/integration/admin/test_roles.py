@@ -11,10 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.admin.caller import Caller
-from smtpraft.admin.client.exits import Exit
 from smtpraft.admin.openapi import all_handlers
 from smtpraft.admin.routes import AccessRole, Route
 from smtpraft.admin.tracing.outcomes import WAITING_PER_TOKEN_MAX
+from smtpraft.client.exits import Exit
 from smtpraft.control.named_tokens import NamedToken
 from smtpraft.spool.history.feed import FeedPage, OutcomeFeed
 from smtpraft.spool.recordclient import Records

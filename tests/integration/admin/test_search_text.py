@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import RuleSettings
 from smtpraft.node.daemon import Daemon

@@ -15,8 +15,8 @@ import aiohttp
 import pytest
 
 from smtpraft.admin import server
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.access import expiry_of
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.control.named_tokens import NamedTokens
 from smtpraft.features import Feature
 from smtpraft.spool import recordclient

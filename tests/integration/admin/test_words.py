@@ -15,12 +15,12 @@ from typing import Any, Final
 import aiohttp
 import pytest
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.admin.openapi import all_handlers, describe
 from smtpraft.admin.requests import OBJECTS_MAX
 from smtpraft.cli import entry, reload
 from smtpraft.cli.parser.declaration import Parser
 from smtpraft.cli.reference.grammar import Subcommand, read, walk
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool.types import Envelope
 from tests.rig.cluster.commands import words_of

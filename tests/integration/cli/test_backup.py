@@ -18,8 +18,8 @@ from typing import Any, Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient, EndpointError
 from smtpraft.cli import init, main
+from smtpraft.client.api import ApiClient, EndpointError
 from smtpraft.config import SETTINGS
 from smtpraft.setup.provision import founding
 from smtpraft.setup.provision.machine import NewMachine, answer

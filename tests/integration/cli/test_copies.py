@@ -23,7 +23,7 @@ import aiohttp
 import pytest
 from msgspec.structs import replace
 
-from smtpraft.admin.client.exits import Exit
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.copies import files

@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.members import join as joining
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.operations.identify import visit
 from smtpraft.control.invitation_text import InvitationText
 from smtpraft.control.join_protocol import JoinRequest, guest_of

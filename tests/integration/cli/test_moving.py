@@ -11,8 +11,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from smtpraft.admin.client.exits import Exit
-from smtpraft.node.settings.loading import load
+from smtpraft.client.exits import Exit
+from smtpraft.settings.loading import load
 from tests.rig.cluster.machines import Machines, loopback_machines
 from tests.rig.waiting import until
 

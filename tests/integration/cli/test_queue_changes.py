@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from smtpraft.admin import queue as routes
-from smtpraft.admin.client.api import ApiClient, HttpResponse
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli import queue
 from smtpraft.cli.parser import build_parser
+from smtpraft.client.api import ApiClient, HttpResponse
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.features import Feature
 from smtpraft.spool import SpoolClient, commands
 from smtpraft.spool.database import reader

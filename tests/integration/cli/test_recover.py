@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli import main
+from smtpraft.client.exits import Exit
 from smtpraft.spool.types import Envelope, index_of
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import daemon, endpoint

@@ -7,8 +7,8 @@ import io
 
 import pytest
 
-from smtpraft.admin.client import local_node
 from smtpraft.cli.sendmail import maildrop, program
+from smtpraft.client import local_node
 from tests.rig.ports import refusing_port
 from tests.rig.servers.smtp_server import Sink
 

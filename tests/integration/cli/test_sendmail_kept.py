@@ -11,13 +11,13 @@ import sys
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail import maildrop, program
 from smtpraft.cli.sendmail.maildrop import saved, send_kept, waiting
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.remainder import Post
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import SubmissionReports
+from smtpraft.client.exits import CommandError, Exit
 from tests.rig.ports import refusing_port
 from tests.rig.servers.smtp_server import DISCONNECT, EXTENSIONS, OK, Sink
 

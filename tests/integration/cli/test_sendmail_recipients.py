@@ -9,9 +9,9 @@ import json
 
 import pytest
 
-from smtpraft.admin.client import local_node
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail import aliases, maildrop, program
+from smtpraft.client import local_node
+from smtpraft.client.exits import CommandError, Exit
 from tests.rig.servers.smtp_server import EXTENSIONS, OK, Sink
 
 CRON, ANN, BOB, GONE = "cron@x.example", "ann@x.example", "bob@x.example", "gone@x.example"

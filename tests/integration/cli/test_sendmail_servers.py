@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail import submission
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import SubmissionReports, submit
+from smtpraft.client.exits import CommandError, Exit
 from tests.rig.ports import refusing_port
 from tests.rig.servers.smtp_server import DISCONNECT, EXTENSIONS, HANG, OK, Sink
 

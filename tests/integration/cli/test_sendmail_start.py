@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import SubmissionConnection
+from smtpraft.client.exits import Exit
 from tests.rig.servers.smtp_server import OK, Sink
 
 NOT_NEEDED = {"argparse", "asyncio", "dataclasses", "json", "pkgutil", "smtpraft.cli.sendmail.dialogue", "ssl"}
@@ -22,7 +22,7 @@ NOT_NEEDED |= {"encodings.idna", "tomllib"}  # for an ASCII host name, on a mach
 async def test_an_ordinary_message_is_sent_without_the_modules_of_other_commands(tmp_path: Path) -> None:
     script = (
         "import sys; before = set(sys.modules); from smtpraft.cli import main; "
-        f"from smtpraft.admin.client import local_node; local_node.ETC = local_node.Path({str(tmp_path)!r}); "
+        f"from smtpraft.client import local_node; local_node.ETC = local_node.Path({str(tmp_path)!r}); "
         "assert main(sys.argv[1:]) == 0; print(*set(sys.modules) - before)"
     )
     async with Sink() as sink:

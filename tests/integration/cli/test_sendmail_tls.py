@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError
 from smtpraft.cli.sendmail import maildrop
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.remainder import Post
 from smtpraft.cli.sendmail.servers import SubmissionServer
+from smtpraft.client.exits import CommandError
 from tests.rig.certificates import Authority, context
 from tests.rig.servers.smtp_server import DISCONNECT, OK, Sink
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.entry import build_parser
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.commands import lane
 from smtpraft.spool.types import Envelope
 from tests.rig.cluster.commands import typed

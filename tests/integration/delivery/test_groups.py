@@ -15,7 +15,7 @@ from smtpraft.config import Config, DeliverySettings
 from smtpraft.delivery.attempt import DeliveryStatus, DestinationFailed
 from smtpraft.delivery.tls.client import FAILED_KEPT_S, TlsClient
 from smtpraft.delivery.tls.requirements import IF_OFFERED, TlsRequirements
-from smtpraft.node.settings.validation import find_problems
+from smtpraft.settings.validation import find_problems
 from tests.integration.delivery.tls_sessions import BY_NAME, NAME, mail, opened
 from tests.rig.certificates import Authority, context
 from tests.rig.servers.smtp_server import Sink

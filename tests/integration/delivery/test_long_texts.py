@@ -18,11 +18,11 @@ from smtpraft.delivery.pieces import pieces_of
 from smtpraft.delivery.smtp import client
 from smtpraft.delivery.texts import files, parts, stored
 from smtpraft.errors import Stopped
-from smtpraft.node.signing import DeliverySigner
-from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.runtime.sandbox import InProcess
+from smtpraft.settings.signing import DeliverySigner
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.types import DsnRequest, RecipientState
+from smtpraft.workers.outgoing.service import OutgoingService
 from tests.integration.delivery.office import NotifyingQueue
 from tests.rig.dkim import made, verdicts
 from tests.rig.parts.delivery import A, DeliveryRig, bounce_of, tried

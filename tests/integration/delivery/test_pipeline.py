@@ -14,7 +14,7 @@ import pytest
 from smtpraft.delivery import laststep
 from smtpraft.delivery.couriers import pipeline
 from smtpraft.delivery.smtp.client import DotStuffer, SmtpConnection, Stage
-from smtpraft.node.workers.outgoing.permits import PermitReader
+from smtpraft.workers.outgoing.permits import PermitReader
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import DeliveryRig
 from tests.rig.parts.fake_queue import CONTENT

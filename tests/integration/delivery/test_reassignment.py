@@ -96,7 +96,7 @@ class Three:
 @pytest.fixture
 def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Three:
     three = Three(tmp_path)
-    for module in ("delivery.queues", "node.workers.outgoing.service"):
+    for module in ("delivery.queues", "workers.outgoing.service"):
         monkeypatch.setattr(f"smtpraft.{module}.SmtpConnection", SimpleNamespace(open=three.open_session))
     return three
 

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.attempt import FailureScope
 from smtpraft.delivery.smtp.providers import provider_of
-from smtpraft.node.signing import DeliverySigner, signer_of
 from smtpraft.runtime.sandbox import InProcess, StepKilled
+from smtpraft.settings.signing import DeliverySigner, signer_of
 from smtpraft.spool.types import DsnRequest, Forwarded, MessageInfo, RecipientState
 from tests.rig.certificates import Authority, context
 from tests.rig.dkim import made, verdicts

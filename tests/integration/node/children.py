@@ -11,18 +11,18 @@ import asyncio
 import contextlib
 import sys
 
+from smtpraft.acme.messages import OrderRequest
+from smtpraft.acme.process import run_order
+from smtpraft.acme.store import AcmeStore
 from smtpraft.config import Config, DeliverySettings, SmtpSettings
+from smtpraft.dnscheck.process import DnsCheckRequest, check_dns
 from smtpraft.node import worker
-from smtpraft.node.acme.messages import OrderRequest
-from smtpraft.node.acme.process import run_order
-from smtpraft.node.acme.store import AcmeStore
-from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns
-from smtpraft.node.workers.frames import NodeState
-from smtpraft.node.workers.pool import NodeParts, SmtpWorkers
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.smtp.external.process import FilterProcess
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.statistics import SmtpStatistics
+from smtpraft.workers.frames import NodeState
+from smtpraft.workers.pool import NodeParts, SmtpWorkers
 from tests.rig import sandbox_steps as steps
 
 

@@ -16,11 +16,10 @@ import pytest
 from cryptography import x509
 from msgspec import structs
 
-from smtpraft.config import AcmeSettings, Config, SmtpSettings
-from smtpraft.node.acme import authority
-from smtpraft.node.acme.child import carry_out
-from smtpraft.node.acme.listener import ChallengeListener
-from smtpraft.node.acme.messages import (
+from smtpraft.acme import authority
+from smtpraft.acme.child import carry_out
+from smtpraft.acme.listener import ChallengeListener
+from smtpraft.acme.messages import (
     ChallengeProblem,
     FailureKind,
     IssuedChain,
@@ -32,7 +31,8 @@ from smtpraft.node.acme.messages import (
     RenewalInfo,
     WindowRequest,
 )
-from smtpraft.node.acme.store import AcmeStore
+from smtpraft.acme.store import AcmeStore
+from smtpraft.config import AcmeSettings, Config, SmtpSettings
 from tests.rig.cluster.acme import DOMAIN, SHARED_NAME, name_server
 from tests.rig.servers.dns_server import Zone
 from tests.rig.servers.pebble import Pebble

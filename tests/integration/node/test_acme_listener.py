@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.node.acme.listener import CONNECTION_S, CONNECTIONS_MAX, HEAD_BYTES_MAX, ChallengeListener
+from smtpraft.acme.listener import CONNECTION_S, CONNECTIONS_MAX, HEAD_BYTES_MAX, ChallengeListener
 from tests.rig.waiting import until
 
 pytestmark = pytest.mark.virtual_time

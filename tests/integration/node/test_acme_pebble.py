@@ -9,10 +9,9 @@ import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from msgspec import structs
 
-from smtpraft.config import AcmeSettings, Config, SmtpSettings
-from smtpraft.node.acme import process
-from smtpraft.node.acme.listener import ChallengeListener
-from smtpraft.node.acme.messages import (
+from smtpraft.acme import process
+from smtpraft.acme.listener import ChallengeListener
+from smtpraft.acme.messages import (
     FailureKind,
     IssuedChain,
     OrderFailure,
@@ -20,7 +19,8 @@ from smtpraft.node.acme.messages import (
     OrderRequest,
     PendingChallenges,
 )
-from smtpraft.node.acme.store import AcmeStore
+from smtpraft.acme.store import AcmeStore
+from smtpraft.config import AcmeSettings, Config, SmtpSettings
 from tests.rig.cluster.acme import (
     DOMAIN,
     SHARED_NAME,

@@ -20,13 +20,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import structs
 
-from smtpraft.admin.answers import ApiError
-from smtpraft.admin.certificates import NodeCertificates
-from smtpraft.cluster.network.rpc import Declined
-from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings
-from smtpraft.node.acme import challenges, process
-from smtpraft.node.acme.early_retries import ChallengeTargets
-from smtpraft.node.acme.messages import (
+from smtpraft.acme import challenges, process
+from smtpraft.acme.early_retries import ChallengeTargets
+from smtpraft.acme.messages import (
     ORDER_S,
     ChallengeProblem,
     FailureKind,
@@ -38,9 +34,13 @@ from smtpraft.node.acme.messages import (
     RenewalInfo,
     WindowRequest,
 )
-from smtpraft.node.acme.process import Report
-from smtpraft.node.acme.renewal import Renewal
-from smtpraft.node.acme.store import new_key
+from smtpraft.acme.process import Report
+from smtpraft.acme.renewal import Renewal
+from smtpraft.acme.store import new_key
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.certificates import NodeCertificates
+from smtpraft.cluster.network.rpc import Declined
+from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings
 from smtpraft.node.certificates import ServerCertificates
 from tests.rig.certificates import CertificateFolder
 from tests.rig.parts.queries import QueryMember, QueryNetwork, always
@@ -566,7 +566,7 @@ async def test_the_files_of_tls_more_follow_the_acme_certificate(scene: Scene) -
 def test_a_node_imports_nothing_of_acme_until_it_is_enabled_and_never_the_library() -> None:
     code = """if True:
         import sys, smtpraft.node.serve
-        assert "smtpraft.node.acme" not in sys.modules
-        import smtpraft.node.acme.renewal
+        assert "smtpraft.acme" not in sys.modules
+        import smtpraft.acme.renewal
         assert not {"acme", "josepy", "requests"} & set(sys.modules)"""
     subprocess.run([sys.executable, "-c", code], check=True)

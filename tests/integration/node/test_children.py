@@ -25,7 +25,7 @@ pytestmark = pytest.mark.nodes
 
 ROOT = Path(__file__).parents[3]
 WORKER, SANDBOX = "smtpraft.node.worker", "smtpraft.runtime.sandbox"
-MODULES = ("smtpraft.node.acme.child", "smtpraft.node.dnscheck.child", "smtpraft.policy.filters.child", WORKER, SANDBOX)
+MODULES = ("smtpraft.acme.child", "smtpraft.dnscheck.child", "smtpraft.policy.filters.child", WORKER, SANDBOX)
 NODE_VARIABLES = ("SMTPRAFT_TOKEN", "NOTIFY_SOCKET", "LISTEN_FDS", "CREDENTIALS_DIRECTORY")
 
 
@@ -137,7 +137,7 @@ async def test_a_child_of_another_release_declines(
 
 @pytest.mark.parametrize(
     "arguments",
-    [("smtpraft.policy.filters.child", "3", "uvloop", "0.2.0"), ("smtpraft.node.dnscheck.child",)],
+    [("smtpraft.policy.filters.child", "3", "uvloop", "0.2.0"), ("smtpraft.dnscheck.child",)],
     ids=["filter", "dns"],
 )
 def test_a_child_declines_the_command_line_of_release_0_2(arguments: tuple[str, ...]) -> None:

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from smtpraft.config import AuthSettings, Config, FilterSettings
 from smtpraft.node.daemon import Daemon
-from smtpraft.node.settings.reload import prepare_service
 from smtpraft.policy.logins.conversation import LoginResult
 from smtpraft.protocols.dkim import signer
 from smtpraft.protocols.dkim.keys import DkimKey, load
 from smtpraft.runtime.frames import FRAME_BYTES_MAX
+from smtpraft.settings.reload import prepare_service
 from smtpraft.spool.types import MessageId
 from tests.integration.policy.dovecot_auth import auth_server, needs_dovecot
 from tests.rig.cluster.daemon import ask, daemon

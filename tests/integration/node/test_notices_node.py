@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.served import metrics_of, served
 from tests.rig.dkim import key_pair, verdicts

@@ -16,8 +16,8 @@ import pytest
 import requests
 import urllib3.connection
 
+from smtpraft.acme.authority import Authority
 from smtpraft.delivery.tls.client import trusting_context
-from smtpraft.node.acme.authority import Authority
 from smtpraft.runtime.keyfiles.pem import client_context
 from tests.rig.programs import needed
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.features import Feature
 from smtpraft.node import hold_level
 from smtpraft.protocols.mail.programurl import shown_url

@@ -10,7 +10,7 @@ import pytest
 from msgspec import structs
 
 from smtpraft.config import FilterSettings
-from smtpraft.node.settings.loading import Loaded
+from smtpraft.settings.loading import Loaded
 from tests.rig.cluster.daemon import daemon
 from tests.rig.waiting import LIMIT_S, until
 

@@ -19,7 +19,7 @@ from typing import Any
 import dns.message
 import pytest
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse
+from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.control.editing import as_toml
 from tests import manual
 from tests.rig.certificates import Authority, context

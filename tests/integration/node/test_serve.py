@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from tests.rig.cluster.served import metrics_of, refused, served
 from tests.rig.ports import refuses, refusing_port
 from tests.rig.smtp_client import send

@@ -22,10 +22,12 @@ from typing import Any
 import pytest
 
 import smtpraft
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.config import SmtpSettings
-from smtpraft.node.workers.connection_counts import ConnectionCounts
-from smtpraft.node.workers.frames import (
+from smtpraft.runtime.frames import HEAD, frame
+from smtpraft.spool import commands
+from smtpraft.workers.connection_counts import ConnectionCounts
+from smtpraft.workers.frames import (
     MESSAGE,
     RELEASE,
     Begin,
@@ -35,9 +37,7 @@ from smtpraft.node.workers.frames import (
     decode_report,
     encode,
 )
-from smtpraft.node.workers.lookup_cache import Generation
-from smtpraft.runtime.frames import HEAD, frame
-from smtpraft.spool import commands
+from smtpraft.workers.lookup_cache import Generation
 from tests.rig.cluster.served import Served, metrics_of, refused, served
 from tests.rig.ports import PortBlock, refuses
 from tests.rig.smtp_client import send
@@ -97,7 +97,7 @@ def one_per_worker(smtp_port: int, admin_port: int) -> list[smtplib.SMTP]:
     [
         pytest.param("_version.py", '__version__ = "99.0"\n', id="another release"),
         pytest.param(
-            "node/workers/worker.py",
+            "workers/worker.py",
             "raise ImportError('half')\n",
             id="half of one",
             marks=[pytest.mark.slow, pytest.mark.serial],

@@ -17,8 +17,13 @@ import pytest
 
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import Stopped
-from smtpraft.node.workers import pool as workers
-from smtpraft.node.workers.frames import (
+from smtpraft.runtime.frames import HEAD, READ_BYTES, frame
+from smtpraft.smtp import Services
+from smtpraft.smtp.statistics import SmtpStatistics
+from smtpraft.spool.client import Submission, encode_message
+from smtpraft.spool.types import Envelope, MessageId
+from smtpraft.workers import pool as workers
+from smtpraft.workers.frames import (
     MESSAGE,
     NUMBER,
     PART_BYTES,
@@ -28,13 +33,8 @@ from smtpraft.node.workers.frames import (
     decode_begin,
     encode,
 )
-from smtpraft.node.workers.listeners import close_listeners, open_listeners
-from smtpraft.node.workers.pool import SmtpWorkers, WorkersFailed
-from smtpraft.runtime.frames import HEAD, READ_BYTES, frame
-from smtpraft.smtp import Services
-from smtpraft.smtp.statistics import SmtpStatistics
-from smtpraft.spool.client import Submission, encode_message
-from smtpraft.spool.types import Envelope, MessageId
+from smtpraft.workers.listeners import close_listeners, open_listeners
+from smtpraft.workers.pool import SmtpWorkers, WorkersFailed
 from tests.rig.waiting import until
 
 HAND_ON = """

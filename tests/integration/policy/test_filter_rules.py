@@ -10,8 +10,8 @@ import pytest
 
 from smtpraft.config import Config, FilterSettings, RuleSettings, SmtpSettings
 from smtpraft.features import Feature
-from smtpraft.node.settings.advice import advise
 from smtpraft.policy.recipients.result import RecipientAnswer
+from smtpraft.settings.advice import advise
 from tests.integration.smtp.sockets.server import Client, ServerRig
 from tests.rig.dkim import message_of, policy
 from tests.rig.parts.people import ANN, People

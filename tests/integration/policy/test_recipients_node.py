@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from tests.integration.delivery.mailboxes import knows_anna
 from tests.rig.cluster.served import Served, served
 from tests.rig.servers.smtp_server import Sink

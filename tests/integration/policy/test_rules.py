@@ -13,7 +13,7 @@ import pytest
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import FilterSettings, RuleSettings
-from smtpraft.node.signing import signer_of
+from smtpraft.settings.signing import signer_of
 from tests.integration.smtp.sockets.server import ServerRig
 from tests.rig.cluster.served import metrics_of, served
 from tests.rig.dkim import key_of, made, message_of, policy, verdicts

@@ -13,10 +13,10 @@ import pytest
 
 from smtpraft.config import Config, FilterSettings, SmtpSettings
 from smtpraft.features import Feature
-from smtpraft.node.settings.validation import find_problems
 from smtpraft.policy.filters.catalog import catalog_of
 from smtpraft.policy.filters.interface import ClientFacts, FilteredMail
 from smtpraft.protocols.mail import header
+from smtpraft.settings.validation import find_problems
 from smtpraft.smtp import SmtpServer
 from tests.integration.smtp.sockets.server import Client, ServerRig
 from tests.rig.dkim import key_of, message_of, policy

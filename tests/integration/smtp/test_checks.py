@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from smtpraft.smtp.fastpath import Front
 from tests.rig.cluster.served import metrics_of, served
 from tests.rig.waiting import LIMIT_S, until_blocking

@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 import trustme
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.served import served
 from tests.rig.waiting import until_blocking

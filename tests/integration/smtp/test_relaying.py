@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
+from smtpraft.client.api import ApiClient
 from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.served import Served, served
 from tests.rig.servers.smtp_server import OK, Sink

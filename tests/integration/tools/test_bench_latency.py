@@ -16,8 +16,8 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli import main
+from smtpraft.client.exits import Exit
 from smtpraft.protocols.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
 from smtpraft.tools.bench import openloop, session
 from tests.rig.certificates import CertificateFolder

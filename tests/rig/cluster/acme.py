@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from cryptography import x509
 
-from smtpraft.node.acme.store import new_key
+from smtpraft.acme.store import new_key
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
 from tests.rig.servers.dns_server import NameServer, Zone
 from tests.rig.servers.pebble import Pebble

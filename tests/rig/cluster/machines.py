@@ -18,8 +18,8 @@ import pytest
 from aiosmtpd.handlers import Sink
 from aiosmtpd.smtp import SMTP
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.members import join as joining
+from smtpraft.client.exits import Exit
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.forking import Forked
 from tests.rig.ports import PortBlock

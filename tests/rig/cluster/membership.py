@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.admin.client.api import Json
+from smtpraft.client.api import Json
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Cluster, Stage, log_of
 from tests.rig.waiting import until

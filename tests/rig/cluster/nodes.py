@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final, Self
 
 import smtpraft
-from smtpraft.admin.client.api import ApiClient, Json
+from smtpraft.client.api import ApiClient, Json
 from smtpraft.tools.demo.nodes import DemoCluster, DemoNode, NodeFailed
 from tests.rig.cluster.forking import Forked
 from tests.rig.cluster.journal import Fault, Journal, Outage

@@ -26,11 +26,11 @@ from smtpraft.delivery.queues import DestinationServices
 from smtpraft.delivery.reporter import AddressServices
 from smtpraft.delivery.routes import routes_of
 from smtpraft.delivery.texts.files import TextFiles
-from smtpraft.node.workers.outgoing.network import WorkerNetwork
-from smtpraft.node.workers.outgoing.permits import PermitReader, Permits
-from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.runtime.sandbox import InProcess, Sandbox
 from smtpraft.spool.types import MessageInfo, Recipient
+from smtpraft.workers.outgoing.network import WorkerNetwork
+from smtpraft.workers.outgoing.permits import PermitReader, Permits
+from smtpraft.workers.outgoing.service import OutgoingService
 from tests.rig.parts.fake_queue import FakeNode, FakeQueue
 
 A = "a@example.org"

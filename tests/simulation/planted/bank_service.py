@@ -9,11 +9,11 @@ from .bug import Bug
 _MAIL: Final = "node/mail.py"
 _VIEW: Final = "node/cluster_view.py"
 _READINESS: Final = "admin/troubles/readiness.py"
-_PROFILES: Final = "node/settings/comparison/exchange.py"
-_COMPARISON: Final = "node/settings/comparison/comparison.py"
+_PROFILES: Final = "settings/comparison/exchange.py"
+_COMPARISON: Final = "settings/comparison/comparison.py"
 _FEED: Final = "policy/limits/exchange.py"
 _LIMITS: Final = "policy/limits/shared.py"
-_PERMITS: Final = "node/workers/outgoing/permits.py"
+_PERMITS: Final = "workers/outgoing/permits.py"
 
 SERVICE: Final = (
     # The comparison of settings.
@@ -206,14 +206,14 @@ SERVICE: Final = (
     ),
     Bug(
         "a worker's pipeline sends a final dot without a permit",
-        "node/workers/outgoing/fastpath.py",
+        "workers/outgoing/fastpath.py",
         "self._permits.may_send(self._tickets[job]) and self._permits.in_contact()",
         "True",
         needs="workers",
     ),
     Bug(
         "a worker's slow path sends a final dot without a permit",
-        "node/workers/outgoing/service.py",
+        "workers/outgoing/service.py",
         "partial(self._permits.may_send, call.ticket)",
         "lambda: True",
         needs="workers",

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.troubles.absence import EXITS, REFUSALS
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import ServiceFacts
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.network.handshake import HandshakeRefused, Reason
 from smtpraft.cluster.network.handshake_results import OUTSIDERS_MAX, RECENT_S, RETURNED_S, Sighting, Sightings
 from smtpraft.config import ConfigError

@@ -100,7 +100,7 @@ def test_config_show_prints_what_differs_and_effective_prints_all(
 def test_config_show_says_why_it_has_nothing_to_show(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("smtpraft.admin.client.local_node.ETC", tmp_path)
+    monkeypatch.setattr("smtpraft.client.local_node.ETC", tmp_path)
     assert main(["config", "show"]) == 0
     assert capsys.readouterr().out.startswith(f"# No file is named, and none is in {tmp_path}: all settings have")
     (tmp_path / "empty").touch()

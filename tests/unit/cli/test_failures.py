@@ -15,10 +15,10 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.exits import CommandError
 from smtpraft.cli import main
 from smtpraft.cli.backups import snapshot
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError
 
 
 @dataclass

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError
 from smtpraft.cli.people import lists, passwdfile
 from smtpraft.cli.people.lists import read_entries
+from smtpraft.client.exits import CommandError
 from smtpraft.setup.postfix import aliasfile
 
 A, B = "a@x.example", "b@y.example"

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from smtpraft.admin.answers import ApiError
-from smtpraft.admin.client.api import ApiClient, HttpResponse
-from smtpraft.admin.client.exits import Exit
 from smtpraft.admin.members import AddMembersRequest, MemberHandlers, MemberRequest
 from smtpraft.cli import main
 from smtpraft.cli.members.records import records_of
+from smtpraft.client.api import ApiClient, HttpResponse
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.network.handshake import Reason
 from smtpraft.cluster.operations.changes import MembershipChanges
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer

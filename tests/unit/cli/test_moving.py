@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError
 from smtpraft.cli.members import move
+from smtpraft.client.exits import CommandError
 from smtpraft.config import RouteSettings
 from smtpraft.control.bundle import Bundle
 from smtpraft.runtime.keyfiles.secrets import read_shared_secret

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.cli import status
+from smtpraft.client.api import ApiClient, Json
 
 
 def test_status_explains_a_node_that_reports_no_troubles_from_its_row(nobody: str) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.people.passwords import new_password
+from smtpraft.client.exits import CommandError, Exit
 
 PASSWORD = "für Ann: 1 Schlüssel"
 

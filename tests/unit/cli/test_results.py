@@ -7,12 +7,12 @@ import time
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.cli import main
 from smtpraft.cli.members.invite import print_invitations
 from smtpraft.cli.members.join import _Newcomer
 from smtpraft.cli.people.commands import when
 from smtpraft.cli.settings.remote import print_result
+from smtpraft.client.api import ApiClient, HttpResponse
 
 
 def answer(monkeypatch: pytest.MonkeyPatch, **facts: object) -> None:

@@ -11,11 +11,11 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client import local_node
 from smtpraft.cli import main
 from smtpraft.cli.sendmail import aliases
+from smtpraft.client import local_node
 from smtpraft.config import Config, RouteSettings
-from smtpraft.node.settings.loading import load
+from smtpraft.settings.loading import load
 from smtpraft.setup.provision import domain, keys
 from smtpraft.setup.provision.install import _read_folder
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from smtpraft.admin.client.api import Json
 from smtpraft.cli import status
+from smtpraft.client.api import Json
 
 RELEASED = "ENDPOINT NODE VERSION ROLE LEADER TERM LAST COMMIT APPLIED LEASE QUEUE COMPILED ENCRYPTED"
 ASKED: Json = {"node_id": "b", "peers": {"a": {"reachable": True, "encrypted": True}, "c": {"reachable": False}}}

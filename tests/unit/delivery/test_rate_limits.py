@@ -6,7 +6,7 @@ import pytest
 
 from smtpraft.config import LimitSettings
 from smtpraft.delivery.rate_limits import UNLIMITED, Limits
-from smtpraft.node.settings.values import Mistakes, value_of
+from smtpraft.settings.values import Mistakes, value_of
 
 
 def test_the_closest_entry_counts() -> None:

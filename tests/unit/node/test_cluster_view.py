@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from smtpraft.node.cluster_view import CUT_OFF_S, QUORUM_GRACE_S, ClusterView
+from smtpraft.node.cluster_view import CUT_OFF_S, ClusterView
+from smtpraft.settings.document.confirmation import QUORUM_GRACE_S
 
 pytestmark = pytest.mark.virtual_time
 

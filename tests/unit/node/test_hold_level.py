@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import Exit
 from smtpraft.cli import main
+from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import ConfigError
 from smtpraft.node import hold_level

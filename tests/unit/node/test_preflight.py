@@ -10,14 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from smtpraft.config import DeliverySettings, RouteSettings
-from smtpraft.node.preflight import (
-    CLOCK_MIN,
-    clock_problem,
-    clock_warning,
-    disk_warning,
-    measure_syncs_s,
-    trust_warning,
-)
+from smtpraft.node.preflight import CLOCK_MIN, clock_problem, clock_warning, disk_warning, measure_syncs_s
+from smtpraft.settings.machine import trust_warning
 from tests.rig.certificates import Authority
 
 

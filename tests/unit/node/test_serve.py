@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError
+from smtpraft.client.exits import CommandError
 from smtpraft.node import exits
 from smtpraft.storage.disk import RealFile
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.local_node import unit_variables
 from smtpraft.admin.troubles.backups import BackupFacts, backup_troubles
 from smtpraft.admin.troubles.rules import ClusterFacts, judge
 from smtpraft.cli.settings.remote import not_adopted
+from smtpraft.client.local_node import unit_variables
 from smtpraft.runtime.service_manager import BY_HAND, SYSTEMD, VARIABLE, manager
 
 

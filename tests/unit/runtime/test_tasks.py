@@ -99,7 +99,7 @@ def test_a_task_that_no_tasks_object_starts_has_a_reader_for_its_result():
         "policy/filters/senders/blocklists.py": 1,
         "policy/filters/senders/checks.py": 1,
         "node/daemon.py": 1,
-        "node/settings/reload.py": 1,
+        "settings/reload.py": 1,
         "smtp/checks/chain.py": 1,
         "spool/client.py": 1,
         "spool/history/feed.py": 1,

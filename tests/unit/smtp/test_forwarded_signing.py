@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.node.signing import signer_of
 from smtpraft.policy.filters.senders.results import SenderResults, results_field
 from smtpraft.protocols.dkim.unproven import FIELDS_MAX, OURS_BYTES_MAX
+from smtpraft.settings.signing import signer_of
 from tests.rig.dkim import made
 from tests.rig.parts.session import MAIL, SessionClient
 from tests.rig.waiting import until

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from smtpraft.node.gate import MailGate
-from smtpraft.node.signing import signer_of
 from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.settings.gate import MailGate
+from smtpraft.settings.signing import signer_of
 from smtpraft.smtp.gate import PAUSE_S, GateState
 from tests.rig.dkim import made, verdicts
 from tests.rig.parts.people import People

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.config import Config, SmtpSettings
-from smtpraft.node.settings.validation import find_problems
+from smtpraft.settings.validation import find_problems
 from smtpraft.smtp.proxy import UNKNOWN, V2_SIGNATURE, ProxyError, ProxyHeader
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.node.signing import signer_of
+from smtpraft.settings.signing import signer_of
 from smtpraft.smtp.checks.authors import WARN_AGAIN_S, Authorship, AuthorWarnings
 from tests.rig.dkim import made
 from tests.rig.parts.people import ANN, People

@@ -12,12 +12,12 @@ from msgspec import msgpack
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config, RuleSettings
 from smtpraft.errors import NotReplicated
-from smtpraft.node.settings.loading import with_document
-from smtpraft.node.signing import signer_of
 from smtpraft.policy.recipients.result import RecipientAnswer, routed_via
 from smtpraft.policy.rules.table import RuleTable
 from smtpraft.protocols.mail.header import fields, section_of
 from smtpraft.protocols.mail.mending import mended
+from smtpraft.settings.loading import with_document
+from smtpraft.settings.signing import signer_of
 from smtpraft.spool.history.refusals import RefusedMail
 from tests.rig.dkim import made, verdicts
 from tests.rig.parts.people import ANN, People

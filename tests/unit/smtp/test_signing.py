@@ -10,7 +10,7 @@ import pytest
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
-from smtpraft.node.signing import signer_of
+from smtpraft.settings.signing import signer_of
 from smtpraft.smtp.session import OVERDUE_COMMIT_S
 from tests.rig.dkim import made, verdicts
 from tests.rig.parts.session import MAIL, SessionClient, codes

@@ -13,16 +13,6 @@ from hypothesis import strategies as st
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.node.metrics import declared_metrics
-from smtpraft.node.workers.connection_counts import ConnectionCounts
-from smtpraft.node.workers.frames import (
-    CommitOutcome,
-    FrameKind,
-    answer_of,
-    decode_answers,
-    decode_report,
-    encode,
-    error_of,
-)
 from smtpraft.runtime.counters import exported
 from smtpraft.runtime.frames import FRAME_BYTES_MAX, HEAD, READ_BYTES, FrameError, FrameReader, frame
 from smtpraft.runtime.histogram import Histogram
@@ -32,6 +22,16 @@ from smtpraft.spool.client import SpoolClient, encode_message
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import CHUNK_BYTES, Envelope, MessageId
 from smtpraft.types import NodeId
+from smtpraft.workers.connection_counts import ConnectionCounts
+from smtpraft.workers.frames import (
+    CommitOutcome,
+    FrameKind,
+    answer_of,
+    decode_answers,
+    decode_report,
+    encode,
+    error_of,
+)
 
 
 def read_in_pieces(data: bytes, sizes: Iterator[int]) -> list[tuple[int, bytes]]:

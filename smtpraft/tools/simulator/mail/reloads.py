@@ -15,8 +15,8 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from smtpraft.node.settings.comparison.exchange import RETRY_MAX_S
-from smtpraft.node.settings.comparison.profile import DOMAINS
+from smtpraft.settings.comparison.exchange import RETRY_MAX_S
+from smtpraft.settings.comparison.profile import DOMAINS
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.host import Host
 from smtpraft.tools.simulator.mail.node import MailSide

@@ -13,13 +13,13 @@ from typing import Final, NoReturn, cast
 
 from smtpraft.cluster.node import Node
 from smtpraft.config import DeliverySettings
-from smtpraft.node.workers.outgoing.network import WorkerNetwork
-from smtpraft.node.workers.outgoing.permits import PermitReader, Permits
-from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.tools.simulator.internet import VirtualConnection, socket_pair
 from smtpraft.tools.simulator.loop import VirtualLoop
 from smtpraft.tools.simulator.mail.checker import MailOrigin
 from smtpraft.tools.simulator.parts import Host
+from smtpraft.workers.outgoing.network import WorkerNetwork
+from smtpraft.workers.outgoing.permits import PermitReader, Permits
+from smtpraft.workers.outgoing.service import OutgoingService
 
 RESTART_S: Final = 0.1
 _NODE_PID: Final = -1  # not that of the real process, in which the permits would not look at the parent

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.cli.checks import plugins
+from smtpraft.client.api import ApiClient
 
 DOWN: Final = {"state": "unreachable"}
 HUNG: Final = {"stalled": "disk", "disk": "slow"}

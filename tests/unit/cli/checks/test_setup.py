@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from smtpraft.admin.client import local_node
 from smtpraft.admin.troubles.findings import CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli import main
 from smtpraft.cli.checks import setup
 from smtpraft.cli.checks.members import compared_clocks, compared_settings, link_findings, trouble_findings
+from smtpraft.client import local_node
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
 from smtpraft.setup.checks.logins import login_findings
 from smtpraft.setup.checks.servers import route_findings

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cli.checks.upgrade import steps_for_settings, upgrade_steps
-from smtpraft.node.settings.loading import Loaded, load_or_fail
+from smtpraft.settings.loading import Loaded, load_or_fail
 
 STORE = 'delivery.routes = [{ domain = "a.example", to = "lmtp://10.0.0.9" }]'
 PROGRAM = 'delivery.routes = [{ domain = "a.example", to = "https://app.example/k7Qm2x" }]'

@@ -6,13 +6,13 @@ import socket
 
 import pytest
 
-from smtpraft.admin.client import local_node
-from smtpraft.admin.client.exits import CommandError
 from smtpraft.cli.sendmail import aliases as module
 from smtpraft.cli.sendmail import program
 from smtpraft.cli.sendmail.aliases import MachineAliases
 from smtpraft.cli.sendmail.message import Author, compose
 from smtpraft.cli.sendmail.servers import find_servers
+from smtpraft.client import local_node
+from smtpraft.client.exits import CommandError
 from smtpraft.protocols.mail import hostdomain
 
 ALIASES = b"""# as Debian has it

@@ -9,8 +9,8 @@ import io
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.message import Author, compose, read_text
+from smtpraft.client.exits import CommandError, Exit
 
 
 def composed(text, *recipients, sender="me@example.org", name="", **given):

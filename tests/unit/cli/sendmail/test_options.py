@@ -6,8 +6,8 @@ import shlex
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.options import OPTIONS, Request, read
+from smtpraft.client.exits import CommandError, Exit
 
 
 def asked(line):

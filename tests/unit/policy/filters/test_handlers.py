@@ -17,10 +17,10 @@ from msgspec.structs import replace
 
 from smtpraft.cli.settings.inspection import check
 from smtpraft.config import FilterSettings, parse_milter
-from smtpraft.node.settings.loading import examine, load
 from smtpraft.policy.filters.frames import FILTER_FAILED, DataStep, MailStep, RcptStep
 from smtpraft.policy.filters.handlers import HandlerFilter, load_handler
 from smtpraft.policy.filters.interface import ClientFacts, FilterFailed
+from smtpraft.settings.loading import examine, load
 
 from .scripted import MESSAGE, Run, Scripted, setting
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.config import AuthSettings, Config, SmtpSettings
-from smtpraft.node.settings.loading import examine, load
 from smtpraft.policy.logins import users
 from smtpraft.policy.logins.conversation import LoginResult
 from smtpraft.policy.logins.failed_logins import A_MINUTE
 from smtpraft.policy.logins.node import NodeLogins, parse_users
 from smtpraft.runtime.addresses import Address
+from smtpraft.settings.loading import examine, load
 from tests.rig.parts.records import Site
 from tests.rig.sasl_client import login, plain, scram
 

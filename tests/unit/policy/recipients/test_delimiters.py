@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from smtpraft.config import AuthSettings, Config, RouteSettings, SmtpSettings
 from smtpraft.delivery.routes import DISCARD, Routes
-from smtpraft.node.settings.validation import find_problems
+from smtpraft.settings.validation import find_problems
 from smtpraft.spool.recordclient import Records
 from tests.unit.policy.recipients.book import BookRig, Store
 

@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from smtpraft.node.workers import lookup_cache
-from smtpraft.node.workers.frames import NodeState
-from smtpraft.node.workers.lookup_cache import Generation, VerdictCache
-from smtpraft.node.workers.rpc import NodePeople, Responder
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.runtime.frames import HEAD
 from smtpraft.runtime.link import OpenCalls
 from smtpraft.smtp import People
 from smtpraft.spool.recordclient import Records
+from smtpraft.workers import lookup_cache
+from smtpraft.workers.frames import NodeState
+from smtpraft.workers.lookup_cache import Generation, VerdictCache
+from smtpraft.workers.rpc import NodePeople, Responder
 from tests.rig.parts import people
 
 from .book import STRANGER, BookRig, Store

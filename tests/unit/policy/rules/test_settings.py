@@ -11,14 +11,14 @@ from smtpraft.config import Config, ConfigError, RuleSettings, SmtpSettings
 from smtpraft.control import editing
 from smtpraft.delivery.routes import Routes
 from smtpraft.features import Feature
-from smtpraft.node.document.edits import with_items, with_value, without_items
-from smtpraft.node.settings.advice import advise
-from smtpraft.node.settings.loading import load, with_document
-from smtpraft.node.settings.reload import prepare_service
 from smtpraft.policy.rules import expressions
 from smtpraft.policy.rules.flaws import rule_flaws
 from smtpraft.policy.rules.rule import RULES_MAX, rule_problems
 from smtpraft.policy.rules.table import table_of
+from smtpraft.settings.advice import advise
+from smtpraft.settings.document.edits import with_items, with_value, without_items
+from smtpraft.settings.loading import load, with_document
+from smtpraft.settings.reload import prepare_service
 from smtpraft.setup.provision.text import settings_text
 from tests.manual import ROOT
 

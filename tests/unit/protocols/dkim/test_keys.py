@@ -20,11 +20,11 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
-from smtpraft.admin.client import local_node
 from smtpraft.cli import main
+from smtpraft.client import local_node
 from smtpraft.config import ConfigError, DkimKeySettings
-from smtpraft.node.signing import signer_of
 from smtpraft.protocols.dkim.keys import load, read_keys
+from smtpraft.settings.signing import signer_of
 from tests.rig.dkim import key_pair, verdicts
 
 from . import facts

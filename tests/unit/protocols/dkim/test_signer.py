@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.node.signing import signer_of
 from smtpraft.protocols.dkim.author import domain_of
 from smtpraft.protocols.dkim.canonical import signed_data
 from smtpraft.protocols.dkim.keys import load, sign
 from smtpraft.protocols.dkim.signer import Signer
 from smtpraft.protocols.mail.header import fields
+from smtpraft.settings.signing import signer_of
 from tests.rig.dkim import made, verdicts
 
 from . import facts

@@ -5,7 +5,7 @@ from __future__ import annotations
 from smtpraft.admin.troubles.findings import CheckLevel
 from smtpraft.config import Config, ListenerRole
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.node.dnscheck.needed import MailHost
+from smtpraft.dnscheck.needed import MailHost
 from smtpraft.setup.checks.ports import _Probe, _Service
 from tests.rig.servers.smtp_server import Sink
 

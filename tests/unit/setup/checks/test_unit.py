@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client import local_node
 from smtpraft.cli import main
+from smtpraft.client import local_node
 from smtpraft.setup.checks.unit import ServiceUnit
 
 UNIT = Path(__file__).parents[4] / "deploy/systemd/smtpraft@.service"

@@ -10,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from smtpraft.admin.client.exits import CommandError
+from smtpraft.client.exits import CommandError
 from smtpraft.setup.postfix.convert import plan_from_postfix
 from smtpraft.setup.postfix.transports import UNSET_RELAY, UNSET_STORE
 

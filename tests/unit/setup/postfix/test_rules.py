@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError
+from smtpraft.client.exits import CommandError
 
 from .converting import ANN, CERTIFICATE, FRIEND, OFFICE, SMTP, STRANGER, SUBMISSION, Convert, Mail
 

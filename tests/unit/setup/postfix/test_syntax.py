@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.exits import CommandError
+from smtpraft.client.exits import CommandError
 from smtpraft.setup.postfix.folder import Folder
 from smtpraft.setup.postfix.parameters import DEFAULTS, Parameters, read_main, read_master
 from smtpraft.setup.postfix.report import Report

@@ -1,0 +1,50 @@
+"""Runs the check of `smtpraft dns` in a child process, so that neither its imports nor its work cost the node time.
+
+The child, `smtpraft.dnscheck.child`, answers a `DnsCheckRequest` with a `DnsCheckView`, both as JSON.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from smtpraft.admin.domains import DnsCheckView
+from smtpraft.admin.views import JsonObject
+from smtpraft.config import Config
+from smtpraft.runtime.child import Child, ChildEnded
+from smtpraft.runtime.environment import command_of
+
+CHECK_S: Final = 60.0
+
+
+class DnsCheckRequest(Struct):
+    """The running configuration, and the answers of `/v1/identities` and `/v1/certificates`."""
+
+    config: Config
+    identities: JsonObject
+    certificates: JsonObject
+    only: str | None = None
+    """One domain to check, in place of all."""
+    is_adopted: bool = False
+    next_keys: dict[str, str] = {}
+    """The records of the DKIM keys that do not sign yet, by name."""
+
+
+async def check_dns(request: DnsCheckRequest) -> DnsCheckView:
+    """Return the result of the check. If the child fails, the result has no records, and says why."""
+    try:
+        async with asyncio.timeout(CHECK_S), Child(command_of("smtpraft.dnscheck.child")) as child:
+            return msgspec.json.decode(await child.call(msgspec.json.encode(request)), type=DnsCheckView)
+    except TimeoutError:
+        return failed_check(f"it took more than {CHECK_S:.0f} s")
+    except (OSError, ChildEnded, msgspec.DecodeError) as error:
+        return failed_check(str(error))
+
+
+def failed_check(reason: str) -> DnsCheckView:
+    """Return the result of a check that could not be made."""
+    return DnsCheckView(time.time(), problems=[f"DNS was not checked: {reason}; run `smtpraft dns`"])
