@@ -18,8 +18,10 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log, encode_entries
-from smtpraft.storage import HardState, RealDisk, Wal, WalWriter
-from smtpraft.storage.disk import Buffer
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.disk import Buffer, RealDisk
+from smtpraft.storage.wal import Wal
+from smtpraft.storage.writer import WalWriter
 
 SIZES: Final = (4 * 1024, 64 * 1024)
 CLUSTER: Final = bytes(16)

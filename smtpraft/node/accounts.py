@@ -25,7 +25,7 @@ from smtpraft.policy.logins.node import NodeLogins
 from smtpraft.policy.recipients.confirmed import ConfirmedBook
 from smtpraft.policy.recipients.lookup import AddressBook
 from smtpraft.policy.rules.lists import Lists
-from smtpraft.smtp import People
+from smtpraft.smtp.services import People
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
 

@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log
-from smtpraft.storage import RealDisk, Wal, WalWriter, begin_writing
+from smtpraft.storage.disk import RealDisk
+from smtpraft.storage.fastwriter import begin_writing
+from smtpraft.storage.wal import Wal
+from smtpraft.storage.writer import WalWriter
 from tests.rig.waiting import until
 
 from .mounts import MIB, Mounts

@@ -24,9 +24,10 @@ from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.settings.signing import signer_of
-from smtpraft.smtp import People, Services, server
+from smtpraft.smtp import server
 from smtpraft.smtp.policy import STRANGER
 from smtpraft.smtp.server import SmtpServer
+from smtpraft.smtp.services import People, Services
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId

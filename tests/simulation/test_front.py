@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.delivery import reporter
-from smtpraft.smtp import SmtpServer, server
+from smtpraft.smtp import server
+from smtpraft.smtp.server import SmtpServer
 from smtpraft.spool import commands
 from smtpraft.spool.uploads import Uploads
 from smtpraft.tools.simulator.campaign import RunSpec, run_spec

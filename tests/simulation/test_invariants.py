@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.consensus import Message, MessageType
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 from smtpraft.tools.simulator.checkers.invariants import LogWrite
 from smtpraft.tools.simulator.plan import Plan
 from smtpraft.tools.simulator.process import Process

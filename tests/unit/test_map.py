@@ -51,9 +51,8 @@ NEVER: Final = {
     "delivery": ("policy", "control"),
     "smtp": ("control",),
     "admin": ("policy.filters", "policy.limits"),
-    **dict.fromkeys(
-        ("node", "dnscheck", "settings", "workers"), ("policy.filters",)
-    ),  # they run in a process of their own
+    # Filters run in a process of their own.
+    **dict.fromkeys(("node", "dnscheck", "settings", "workers"), ("policy.filters",)),
     "acme": ("spool",),
     "tools.bench": (*_NODE, "delivery", "tools.simulator"),  # both use a node from outside
     "tools.demo": (*_NODE, "spool", "tools.simulator", "tools.bench"),

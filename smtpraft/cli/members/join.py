@@ -36,7 +36,8 @@ from smtpraft.setup.checks.next_steps import what_is_left
 from smtpraft.setup.provision.founding import MARK_FILE
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder, progress
 from smtpraft.setup.provision.records import print_records
-from smtpraft.storage import IdentityRecord, MemberStatus, RealDisk, read_facts
+from smtpraft.storage.disk import RealDisk
+from smtpraft.storage.identity import IdentityRecord, MemberStatus, read_facts
 from smtpraft.types import NodeId
 
 KEY_FILE: Final = "join.key"

@@ -24,7 +24,7 @@ from smtpraft.cluster.state.runtime import Runtime
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.consensus import RawNode
 from smtpraft.consensus.messages import Message
-from smtpraft.storage import WalWriter
+from smtpraft.storage.writer import WalWriter
 from smtpraft.types import NodeId
 
 

@@ -18,8 +18,8 @@ from smtpraft.cluster.membership.bootstrap import Founding
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.state.members import Member, Members
 from smtpraft.consensus import ConfState
-from smtpraft.storage import Identity, IdentityRecord, MemberStatus
 from smtpraft.storage.errors import NO_ROOM
+from smtpraft.storage.identity import Identity, IdentityRecord, MemberStatus
 from smtpraft.types import NodeId, node_order
 
 log = logging.getLogger("smtpraft.cluster.admission")

@@ -20,9 +20,10 @@ from smtpraft.cluster.network.handshake import NodeIdentity as Introduction
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
 from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.addresses import format_address
-from smtpraft.storage import Identity, MemberStatus, RealDisk, Wal, read_facts
+from smtpraft.storage.disk import RealDisk
 from smtpraft.storage.hard_state_copy import PROMISES_FILE
-from smtpraft.storage.identity import IDENTITY_FILE, LOG_DIRECTORY, check_identity
+from smtpraft.storage.identity import IDENTITY_FILE, LOG_DIRECTORY, Identity, MemberStatus, check_identity, read_facts
+from smtpraft.storage.wal import Wal
 
 log = logging.getLogger("smtpraft.cluster.joining")
 

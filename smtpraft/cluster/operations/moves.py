@@ -73,8 +73,7 @@ from smtpraft.config import ConfigError
 from smtpraft.errors import Removed, Stopped
 from smtpraft.runtime.addresses import format_address
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.storage import Identity, MemberStatus
-from smtpraft.storage.identity import COPY_ADVICE, StoredMove
+from smtpraft.storage.identity import COPY_ADVICE, Identity, MemberStatus, StoredMove
 from smtpraft.types import NodeId, node_order
 
 if TYPE_CHECKING:

@@ -34,7 +34,7 @@ from smtpraft.cluster.replication.appends import PIECE_BYTES_MAX
 from smtpraft.cluster.network import wire
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.consensus.messages import APPEND_THREAD, APPLY_THREAD, MessageType, Role
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 
 __all__ = ["FastReady"]
 

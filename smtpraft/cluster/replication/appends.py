@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from smtpraft.consensus import RawNode
 from smtpraft.consensus.messages import Message, MessageType
 from smtpraft.fastlog import Log
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 
 STORAGE_APPEND_RESP = MessageType.STORAGE_APPEND_RESP
 

@@ -22,7 +22,10 @@ from smtpraft.cluster.snapshot.format import FILE_HEADER, INFO_BYTES_MAX, Snapsh
 from smtpraft.cluster.state.members import Members
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.errors import NewerFormat, SmtpRaftError
-from smtpraft.storage import Disk, HardState, IdentityRecord, RealDisk, Wal, adopt_directory
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.disk import Disk, RealDisk
+from smtpraft.storage.identity import IdentityRecord, adopt_directory
+from smtpraft.storage.wal import Wal
 from smtpraft.types import NodeId
 
 STATE_FILE: Final = "restoring.snap"

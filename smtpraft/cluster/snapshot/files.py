@@ -28,8 +28,9 @@ import msgspec
 
 from smtpraft.cluster.snapshot.format import SnapshotInfo, decode_info, encode_file_header, encode_info
 from smtpraft.fastlog import crc32c
-from smtpraft.storage import Disk, File, HardState, WalFull
-from smtpraft.storage.errors import NO_SPACE
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.disk import Disk, File
+from smtpraft.storage.errors import NO_SPACE, WalFull
 
 log = logging.getLogger("smtpraft.cluster.snapshot_files")
 

@@ -50,23 +50,17 @@ from smtpraft.cluster.state.members import Members
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import ConfState
 from smtpraft.errors import SmtpRaftError
-from smtpraft.storage import (
-    IdentityMismatch,
-    IdentityRecord,
-    MemberStatus,
-    RealDisk,
-    Wal,
-    WalCorrupt,
-    WalForeign,
-    read_facts,
-)
+from smtpraft.storage.disk import RealDisk
+from smtpraft.storage.errors import IdentityMismatch, WalCorrupt, WalForeign
 from smtpraft.storage.hard_state_copy import Promises
+from smtpraft.storage.identity import IdentityRecord, MemberStatus, read_facts
 from smtpraft.storage.segments.segment import (
     CLUSTER_ID_BYTES,
     SEGMENT_HEADER_BYTES,
     decode_segment_header,
     parse_segment_name,
 )
+from smtpraft.storage.wal import Wal
 from smtpraft.types import NodeId, node_order
 
 IGNORED: Final = ("mail", "lock", "copy-*", "*.spare", "*.tmp", "torn")

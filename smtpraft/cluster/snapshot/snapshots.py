@@ -59,7 +59,10 @@ from smtpraft.consensus import ConfState, Message, MessageType, RawNode, Role
 from smtpraft.consensus.messages import SnapshotMeta
 from smtpraft.errors import Fatal, SmtpRaftError
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.storage import HardState, Wal, WalFull, WalWriter
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.errors import WalFull
+from smtpraft.storage.wal import Wal
+from smtpraft.storage.writer import WalWriter
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.snapshots")

@@ -19,8 +19,9 @@ from smtpraft.cluster.state.applier import Applier
 from smtpraft.consensus import HardState, LogLost, RawNode
 from smtpraft.errors import Fatal, SmtpRaftError
 from smtpraft.fastlog import Log
-from smtpraft.storage import HardState as StoredHardState
-from smtpraft.storage import Wal, WalCorrupt
+from smtpraft.storage.batch import HardState as StoredHardState
+from smtpraft.storage.errors import WalCorrupt
+from smtpraft.storage.wal import Wal
 from smtpraft.types import NO_NODE, NodeId
 
 log = logging.getLogger("smtpraft.cluster.abstention")

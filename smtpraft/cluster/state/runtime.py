@@ -26,8 +26,11 @@ from smtpraft.consensus import Config, ConfState, HardState, RawNode, SnapshotMe
 from smtpraft.fastlog import Log
 from smtpraft.runtime.child import children_cpu_s
 from smtpraft.runtime.threads import started_pool
-from smtpraft.storage import Identity, MemberStatus, Wal, WalWriter, begin_writing
 from smtpraft.storage.disk_space import Room, look, watch_room
+from smtpraft.storage.fastwriter import begin_writing
+from smtpraft.storage.identity import Identity, MemberStatus
+from smtpraft.storage.wal import Wal
+from smtpraft.storage.writer import WalWriter
 from smtpraft.types import NodeId
 
 OnFailure = Callable[[BaseException], None]

@@ -18,8 +18,8 @@ from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.heartbeats import NO_ROOM_BIT
 from smtpraft.cluster.state.applier import Applier
 from smtpraft.cluster.state.runtime import REAL, Runtime
-from smtpraft.storage import WalWriter
 from smtpraft.storage.disk_space import READ_ONLY, Room, Watermarks
+from smtpraft.storage.writer import WalWriter
 
 log = logging.getLogger("smtpraft.cluster.disk_health")
 

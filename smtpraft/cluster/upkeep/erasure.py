@@ -38,7 +38,7 @@ from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.consensus.rawnode import RawNode
 from smtpraft.errors import Stopped
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.storage import Wal
+from smtpraft.storage.wal import Wal
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.machine import StateMachine
 from smtpraft.cluster.state.applier import Applier
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
-from smtpraft.storage import Wal
+from smtpraft.storage.wal import Wal
 
 log = logging.getLogger("smtpraft.cluster.upkeep.relief")
 

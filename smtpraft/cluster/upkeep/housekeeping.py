@@ -21,7 +21,7 @@ from smtpraft.cluster.upkeep.free_space import SpaceReclaimer
 from smtpraft.cluster.upkeep.scrubbing import Scrubbing
 from smtpraft.consensus.messages import Role
 from smtpraft.consensus.rawnode import RawNode
-from smtpraft.storage import Wal
+from smtpraft.storage.wal import Wal
 
 
 class Housekeeping:

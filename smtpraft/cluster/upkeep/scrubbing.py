@@ -15,7 +15,8 @@ from typing import Final
 
 from smtpraft.errors import SmtpRaftError
 from smtpraft.fastlog import Log
-from smtpraft.storage import Wal, WalCorrupt
+from smtpraft.storage.errors import WalCorrupt
+from smtpraft.storage.wal import Wal
 
 log = logging.getLogger("smtpraft.cluster.scrubbing")
 

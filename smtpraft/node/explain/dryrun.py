@@ -21,11 +21,11 @@ from smtpraft.delivery.smtp import tokens
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.mail.lineends import crlf
 from smtpraft.runtime.addresses import Address
-from smtpraft.smtp import Services
 from smtpraft.smtp.admission import LocalCounts
 from smtpraft.smtp.checks.readdress import recipient_key
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.policy import MemberDomains
+from smtpraft.smtp.services import Services
 from smtpraft.smtp.session import SessionProtocol
 from smtpraft.smtp.state import Client
 from smtpraft.spool.client import Submission

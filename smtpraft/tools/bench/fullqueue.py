@@ -27,7 +27,10 @@ from smtpraft.runtime.ports import free_ports
 from smtpraft.spool import commands
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import ORDINAL_BITS, Envelope
-from smtpraft.storage import HardState, Identity, MemberStatus, RealDisk, Wal
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.disk import RealDisk
+from smtpraft.storage.identity import Identity, MemberStatus
+from smtpraft.storage.wal import Wal
 from smtpraft.tools.bench import load
 from smtpraft.tools.bench.mail import SIZES
 from smtpraft.tools.bench.processes import cpu_seconds, memory_mib

@@ -13,7 +13,7 @@ from typing import Final
 from smtpraft.cluster.base import entry_format
 from smtpraft.consensus import ConfState
 from smtpraft.fastlog import ENTRY_NORMAL
-from smtpraft.smtp import SmtpStatistics
+from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool import commands
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.tools.simulator.checkers import facts

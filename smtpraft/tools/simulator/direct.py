@@ -17,7 +17,7 @@ from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.cluster.replication.driver import Driver, FastPath
 from smtpraft.consensus.messages import EntryRange
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 from smtpraft.tools.simulator.checkers.specification_node import SpecifiedNode
 from smtpraft.tools.simulator.parts import Host
 from smtpraft.tools.simulator.records import Span

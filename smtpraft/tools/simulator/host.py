@@ -22,12 +22,13 @@ from smtpraft.errors import Fatal, Removed
 from smtpraft.fastlog import Log
 from smtpraft.settings.comparison import exchange
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.storage import HardState, Identity, IdentityRecord, MemberStatus, Recovery, WalFailed, WalFull
-from smtpraft.storage.batch import BATCH_ALIGN_BYTES
+from smtpraft.storage.batch import BATCH_ALIGN_BYTES, HardState
 from smtpraft.storage.disk_space import INODES_MIN, Room
+from smtpraft.storage.errors import WalFailed, WalFull
 from smtpraft.storage.group import write_group
 from smtpraft.storage.hard_state_copy import PROMISES_FILE, SLOT_BYTES
-from smtpraft.storage.identity import claim_directory
+from smtpraft.storage.identity import Identity, IdentityRecord, MemberStatus, claim_directory
+from smtpraft.storage.recovery import Recovery
 from smtpraft.storage.segments.segment import parse_segment_name
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 from smtpraft.tools.simulator.checkers.facts import Mirror

@@ -17,11 +17,13 @@ from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.cluster.state.applier import APPLY_BATCH_BYTES, BUSY_PERIODS, LAZY_BYTES_MAX, Applier, Batch
 from smtpraft.spool.errors import SpoolFull
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.storage import HardState, Wal, WalFull, WalWriter
+from smtpraft.storage.batch import HardState
 from smtpraft.storage.disk import Buffer
+from smtpraft.storage.errors import WalFull
 from smtpraft.storage.group import WriteRequest, write_group
 from smtpraft.storage.simdisk import SECTOR_BYTES
-from smtpraft.storage.wal import MARK_BYTES
+from smtpraft.storage.wal import MARK_BYTES, Wal
+from smtpraft.storage.writer import WalWriter
 from smtpraft.tools.simulator import records
 from smtpraft.tools.simulator.checkers import facts
 from smtpraft.tools.simulator.loop import ENDS, VirtualLoop

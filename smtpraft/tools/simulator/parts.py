@@ -16,11 +16,13 @@ from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.cluster.state.members import Member
 from smtpraft.consensus import ConfState
 from smtpraft.fastlog import Log
-from smtpraft.smtp import SmtpStatistics
+from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.storage import HardState, Recovery, Wal
+from smtpraft.storage.batch import HardState
 from smtpraft.storage.disk_space import Room
+from smtpraft.storage.recovery import Recovery
 from smtpraft.storage.simdisk import SimulatedDisk
+from smtpraft.storage.wal import Wal
 from smtpraft.tools.simulator.checkers import facts
 from smtpraft.tools.simulator.checkers.clocks import Clocks
 from smtpraft.tools.simulator.checkers.invariants import Invariants

@@ -41,9 +41,8 @@ from smtpraft.consensus import (
 )
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool import commands
-from smtpraft.storage import Identity, MemberStatus
 from smtpraft.storage.disk_space import Room
-from smtpraft.storage.identity import check_identity
+from smtpraft.storage.identity import Identity, MemberStatus, check_identity
 from smtpraft.tools.simulator import records
 from smtpraft.tools.simulator.checkers.facts import LogWrite, StateBeforeVote
 from smtpraft.tools.simulator.checkers.hanging import HangingLeader

@@ -11,7 +11,7 @@ from smtpraft.cluster.snapshot.backup import begin_log, install_state
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.consensus import ConfState
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 from smtpraft.tools.simulator.checkers.facts import Mirror
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.host import PROMISES, Host

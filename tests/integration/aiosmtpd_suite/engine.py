@@ -14,10 +14,10 @@ from typing import Any
 from aiosmtpd.smtp import Envelope
 
 from smtpraft.config import ENGINE_AIOSMTPD, SmtpSettings
-from smtpraft.smtp import SmtpServer
 from smtpraft.smtp.admission import OpenSession
 from smtpraft.smtp.checks import builtin
 from smtpraft.smtp.fastpath import Front, FrontProtocol
+from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.session import SessionProtocol, command_methods
 from smtpraft.spool.types import MessageId
 

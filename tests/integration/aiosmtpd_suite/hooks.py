@@ -17,9 +17,9 @@ from typing import Any
 
 from aiosmtpd.smtp import Envelope
 
-from smtpraft.smtp import Services
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict
 from smtpraft.smtp.command import MailArguments
+from smtpraft.smtp.services import Services
 from smtpraft.smtp.state import Client, Transaction
 
 log = logging.getLogger(__name__)

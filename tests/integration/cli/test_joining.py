@@ -19,7 +19,8 @@ from smtpraft.control.invitation_text import InvitationText
 from smtpraft.control.join_protocol import JoinRequest, guest_of
 from smtpraft.setup.provision.machine import NewMachine
 from smtpraft.setup.provision.text import CLUSTER_PORT
-from smtpraft.storage import MemberStatus, RealDisk, read_facts
+from smtpraft.storage.disk import RealDisk
+from smtpraft.storage.identity import MemberStatus, read_facts
 from smtpraft.types import NodeId
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.machines import Machines, loopback_machines

@@ -20,7 +20,8 @@ from smtpraft.cli.parser import build_parser
 from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.features import Feature
-from smtpraft.spool import SpoolClient, commands
+from smtpraft.spool import commands
+from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database import reader
 from smtpraft.spool.records import Space
 from smtpraft.spool.selection import MailQuery

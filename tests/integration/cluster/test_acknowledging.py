@@ -16,8 +16,8 @@ import pytest
 from smtpraft import compiled
 from smtpraft.cluster import Node
 from smtpraft.cluster.network.handshake import Channel
-from smtpraft.storage import Wal
 from smtpraft.storage.fastwriter import COMPILED
+from smtpraft.storage.wal import Wal
 from tests.integration.cluster.nodes import Cluster, SteadyCluster
 from tests.rig.waiting import until
 

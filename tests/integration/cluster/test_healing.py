@@ -17,7 +17,7 @@ from smtpraft.cluster.base.settings import derive_cluster_id
 from smtpraft.cluster.state import log_loss
 from smtpraft.cluster.state.log_loss import Abstention
 from smtpraft.consensus import LogLost
-from smtpraft.storage import WalCorrupt
+from smtpraft.storage.errors import WalCorrupt
 from smtpraft.types import NodeId
 from tests.integration.cluster.nodes import Cluster, kv
 from tests.rig.waiting import LIMIT_S, until

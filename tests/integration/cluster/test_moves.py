@@ -20,7 +20,7 @@ from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.operations import moves
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
 from smtpraft.errors import NotReplicated, Removed, Stopped
-from smtpraft.storage import IdentityMismatch
+from smtpraft.storage.errors import IdentityMismatch
 from tests.rig.cluster.previous import unbuilt
 from tests.rig.ports import PortBlock
 from tests.rig.waiting import LIMIT_S, until

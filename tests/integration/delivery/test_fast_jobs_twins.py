@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from smtpraft.delivery import Delivery
+from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.routes import routes_of
 from smtpraft.spool.types import MessageInfo
 from tests.rig.certificates import Authority, context

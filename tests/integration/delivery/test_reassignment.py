@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from smtpraft.delivery import Delivery
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, unreached
+from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.http.connection import HttpConnection
 from smtpraft.delivery.reachability.probes import PROBE, Finding, ProbeRequest
 from smtpraft.delivery.reachability.reassignment import CUT_S, REST_S, WATCHED_S

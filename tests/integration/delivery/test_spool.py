@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.config import DeliverySettings, RouteSettings
-from smtpraft.delivery import Delivery
+from smtpraft.delivery.delivery import Delivery
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.types import CHUNK_BYTES, DsnRequest, Envelope
 from tests.rig.clock import HOUR_S, limit_s

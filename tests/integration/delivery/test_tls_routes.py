@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from smtpraft.config import DeliverySettings, RouteSettings
-from smtpraft.delivery import Delivery
+from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.verify import SILENT_S, Mailboxes
 from tests.integration.delivery.mailboxes import UNKNOWN, known
 from tests.rig.certificates import Authority, context, tlsa

@@ -21,7 +21,8 @@ from smtpraft.policy.recipients.confirmed import ConfirmedBook
 from smtpraft.policy.recipients.lookup import AddressBook
 from smtpraft.policy.rules.listindex import ListIndex
 from smtpraft.policy.rules.queued import AddressRules
-from smtpraft.smtp import People, Services, SmtpServer
+from smtpraft.smtp.server import SmtpServer
+from smtpraft.smtp.services import People, Services
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.history_journal import FATES, Fate, JournalBatch
 from smtpraft.spool.recordclient import Records

@@ -18,7 +18,7 @@ import pytest
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import Stopped
 from smtpraft.runtime.frames import HEAD, READ_BYTES, frame
-from smtpraft.smtp import Services
+from smtpraft.smtp.services import Services
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.client import Submission, encode_message
 from smtpraft.spool.types import Envelope, MessageId

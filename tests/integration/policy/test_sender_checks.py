@@ -17,7 +17,7 @@ from smtpraft.policy.filters.catalog import catalog_of
 from smtpraft.policy.filters.interface import ClientFacts, FilteredMail
 from smtpraft.protocols.mail import header
 from smtpraft.settings.validation import find_problems
-from smtpraft.smtp import SmtpServer
+from smtpraft.smtp.server import SmtpServer
 from tests.integration.smtp.sockets.server import Client, ServerRig
 from tests.rig.dkim import key_of, message_of, policy
 from tests.rig.servers.dns_table import Zone, serving

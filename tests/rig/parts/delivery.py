@@ -18,13 +18,13 @@ from typing import Any
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import ClusterSettings, DeliverySettings, RouteSettings
-from smtpraft.delivery import Delivery, DeliveryServices
 from smtpraft.delivery.copies.keeper import MailboxCopies
-from smtpraft.delivery.delivery import LOADED_MAX
+from smtpraft.delivery.delivery import LOADED_MAX, Delivery
 from smtpraft.delivery.interfaces import FindRecipients, Peers, QueueSigner
 from smtpraft.delivery.queues import DestinationServices
 from smtpraft.delivery.reporter import AddressServices
 from smtpraft.delivery.routes import routes_of
+from smtpraft.delivery.services import DeliveryServices
 from smtpraft.delivery.texts.files import TextFiles
 from smtpraft.runtime.sandbox import InProcess, Sandbox
 from smtpraft.spool.types import MessageInfo, Recipient

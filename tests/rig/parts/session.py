@@ -10,9 +10,10 @@ from typing import Any
 from smtpraft.config import SmtpSettings
 from smtpraft.features import Feature
 from smtpraft.protocols.dkim.keys import DkimKey
-from smtpraft.smtp import Services, services
+from smtpraft.smtp import services
 from smtpraft.smtp.policy import STRANGER
 from smtpraft.smtp.server import SmtpServer
+from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import SignerOf, without_keys
 from smtpraft.smtp.state import COMMIT_BYTES_PER_S
 from smtpraft.spool.client import Submission

@@ -15,10 +15,10 @@ from smtpraft.config import SmtpSettings
 from smtpraft.policy.rules.listindex import BLOCK_FROM, ListIndex
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import section_of
-from smtpraft.smtp import Services
 from smtpraft.smtp.checks.blocked_authors import BLOCKED, HEADER_BYTES_MAX, BlockedAuthors, _is_unlisted
 from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.header_summary import summary_of
+from smtpraft.smtp.services import Services
 from smtpraft.spool.history.refusals import RefusedMail
 from tests.rig.parts.session import SessionClient, codes
 

@@ -14,9 +14,9 @@ import pytest
 from smtpraft.config import RuleSettings
 from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.policy.recipients.result import RecipientAnswer
-from smtpraft.smtp import SmtpServer
 from smtpraft.smtp.checks import builtin
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck
+from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.state import Client, Transaction
 from tests.rig.parts.people import ANN, PASSWORD, People
 from tests.rig.parts.session import SessionClient, codes

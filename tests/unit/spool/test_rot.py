@@ -10,12 +10,11 @@ from random import Random
 import pytest
 
 from smtpraft.fastlog import Compacted
-from smtpraft.spool import Result
 from smtpraft.spool.database.files import noted_damage
 from smtpraft.spool.database.scrub import START, Place
 from smtpraft.spool.errors import SpoolDamaged, SpoolUnusable
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.types import BodyPart, Envelope, RecipientState, number_of
+from smtpraft.spool.types import BodyPart, Envelope, RecipientState, Result, number_of
 from tests.rig import long_forms
 from tests.rig.parts.spool import A, AppliedSpool, B, replay
 

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from smtpraft.protocols.mail.mailbox import is_same_mailbox
-from smtpraft.spool import SpoolClient, selection
+from smtpraft.spool import selection
+from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.selection import MailQuery, address_key, login_key, network_key
 from smtpraft.spool.types import NUMBER_END, DsnRequest, Envelope, delivered, number_of
 from tests.rig.parts.spool import AppliedSpool, Single

@@ -18,7 +18,7 @@ import pytest
 from smtpraft.cluster.base.machine import Raised
 from smtpraft.errors import Stopped
 from smtpraft.features import Feature
-from smtpraft.spool import Result, commands
+from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.counters import Counters
 from smtpraft.spool.database import scrub, vacuum, verify
@@ -27,7 +27,7 @@ from smtpraft.spool.database.total import TABLES, TotalMismatch, adds_up
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
-from smtpraft.spool.types import TIME_MAX_MS, BodyPart, DsnRequest, Envelope, RecipientState, number_of
+from smtpraft.spool.types import TIME_MAX_MS, BodyPart, DsnRequest, Envelope, RecipientState, Result, number_of
 from tests.rig import long_forms
 from tests.rig.parts.spool import A, AppliedSpool, B, C, Journal, Single, replay, tables
 

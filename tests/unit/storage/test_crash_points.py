@@ -20,8 +20,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log, encode_entries
-from smtpraft.storage import HardState, Wal, WalCorrupt, WalFailed, WalFull
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.errors import WalCorrupt, WalFailed, WalFull
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
+from smtpraft.storage.wal import Wal
 from tests.rig import long_forms
 
 CLUSTER = b"0123456789abcdef"

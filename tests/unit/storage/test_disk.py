@@ -12,10 +12,13 @@ import pytest
 
 from smtpraft.config import ClusterSettings
 from smtpraft.fastlog import ENTRY_NORMAL, Log
-from smtpraft.storage import Disk, HardState, RealDisk, Wal, WalFailed, unwritten
-from smtpraft.storage.disk import RealFile
+from smtpraft.storage import unwritten
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.disk import Disk, RealDisk, RealFile
+from smtpraft.storage.errors import WalFailed
 from smtpraft.storage.segments.spares import SparePool
 from smtpraft.storage.simdisk import DiskOperation, PowerLoss, SimulatedDisk
+from smtpraft.storage.wal import Wal
 from tests.rig.waiting import until_blocking
 
 # ----------------------------------------------------------------------------------------------------------- both disks

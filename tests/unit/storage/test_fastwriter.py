@@ -20,10 +20,13 @@ import pytest
 
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import ENTRY_NORMAL, Log
-from smtpraft.storage import HardState, RealDisk, Wal, WalCorrupt, WalFailed, WalWriter, begin_writing
-from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.disk import RealDisk
+from smtpraft.storage.errors import WalCorrupt, WalFailed
+from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter, begin_writing
 from smtpraft.storage.hard_state_copy import BEHIND_MAX, SLOT_BYTES, decode_promise
-from smtpraft.storage.wal import BATCH_HEADER_BYTES
+from smtpraft.storage.wal import BATCH_HEADER_BYTES, Wal
+from smtpraft.storage.writer import WalWriter
 from tests.rig import long_forms
 from tests.rig.waiting import until
 

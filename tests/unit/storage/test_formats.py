@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log, encode_entries
-from smtpraft.storage import HardState
 from smtpraft.storage.batch import (
     BATCH_HEADER_BYTES,
     BatchHeader,
+    HardState,
     batch_size_bytes,
     decode_header,
     encode_header,

@@ -9,11 +9,14 @@ from random import Random
 import pytest
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log, encode_entries
-from smtpraft.storage import HardState, Recovery, Wal, WalCorrupt
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.errors import WalCorrupt
 from smtpraft.storage.hard_state_copy import BEHIND_MAX, SLOT_BYTES, Promise, Promises, decode_promise, encode_promise
 from smtpraft.storage.healing import DAMAGED_SUFFIX
+from smtpraft.storage.recovery import Recovery
 from smtpraft.storage.segments.spares import LOST_SUFFIX
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
+from smtpraft.storage.wal import Wal
 from tests.rig import long_forms
 
 CLUSTER = b"0123456789abcdef"

@@ -16,8 +16,8 @@ import pytest
 from smtpraft.cluster import NodeOptions
 from smtpraft.cluster.membership.admission import Admission
 from smtpraft.errors import NewerFormat
-from smtpraft.storage import DirectoryInUse, Identity, IdentityMismatch, MemberStatus
-from smtpraft.storage.identity import IdentityRecord, claim_directory, read_facts
+from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
+from smtpraft.storage.identity import Identity, IdentityRecord, MemberStatus, claim_directory, read_facts
 from smtpraft.storage.segments.segment import segment_name
 from smtpraft.storage.simdisk import PowerCut, PowerLoss, SimulatedDisk
 from tests.rig import long_forms
@@ -124,7 +124,7 @@ def test_a_second_process_is_refused(tmp_path: Path) -> None:
 
 def test_a_process_that_dies_releases_the_lock(tmp_path: Path) -> None:
     program = (
-        "import sys, os, signal; from smtpraft.storage import Identity\n"
+        "import sys, os, signal; from smtpraft.storage.identity import Identity\n"
         f"Identity.open({str(tmp_path)!r}, cluster_id={CLUSTER!r}, node_id='node-1', election='raft')\n"
         "print('mine', flush=True); sys.stdin.read()\n"
     )

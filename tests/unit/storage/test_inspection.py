@@ -12,8 +12,12 @@ import pytest
 from smtpraft.cli.entry import main
 from smtpraft.cluster.upkeep.scrubbing import FIRST_AFTER_S, REST_S, Scrubbing
 from smtpraft.fastlog import ENTRY_NORMAL, Log
-from smtpraft.storage import DirectoryInUse, HardState, Identity, RealDisk, Wal, WalCorrupt
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.disk import RealDisk
+from smtpraft.storage.errors import DirectoryInUse, WalCorrupt
+from smtpraft.storage.identity import Identity
 from smtpraft.storage.inspection import dump, verify
+from smtpraft.storage.wal import Wal
 
 CLUSTER = b"0123456789abcdef"
 PAGE = 4096

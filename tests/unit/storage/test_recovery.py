@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log, encode_entries
-from smtpraft.storage import HardState, Recovery, Wal, WalCorrupt, WalNewer
-from smtpraft.storage.batch import BatchHeader, decode_header, encode_header, survey
-from smtpraft.storage.recovery import TORN_COPIES_MAX
+from smtpraft.storage.batch import BatchHeader, HardState, decode_header, encode_header, survey
+from smtpraft.storage.errors import WalCorrupt, WalNewer
+from smtpraft.storage.recovery import TORN_COPIES_MAX, Recovery
 from smtpraft.storage.segments.segment import SegmentHeader, decode_segment_header, encode_segment_header
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
+from smtpraft.storage.wal import Wal
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024

@@ -160,7 +160,7 @@ def test_deleting_a_backlog_takes_no_memory_for_its_texts(tmp_path: Path, zeroes
 
 WITHOUT_DESCRIPTORS = """
 import os, sys
-from smtpraft.storage import RealDisk
+from smtpraft.storage.disk import RealDisk
 disk, directory = RealDisk(), sys.argv[1]
 disk.create(directory + "/first").close()
 taken = []

@@ -11,8 +11,11 @@ import pytest
 
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import ENTRY_NORMAL, Compacted, Log, Unavailable
-from smtpraft.storage import HardState, Recovery, Wal, WalCorrupt, WalFailed, WalForeign, WalFull
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.errors import WalCorrupt, WalFailed, WalForeign, WalFull
+from smtpraft.storage.recovery import Recovery
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
+from smtpraft.storage.wal import Wal
 from tests.rig.waiting import until_blocking
 
 CLUSTER = b"0123456789abcdef"

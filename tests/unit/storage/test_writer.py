@@ -13,9 +13,12 @@ import pytest
 
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import ENTRY_NORMAL, Log
-from smtpraft.storage import HardState, Wal, WalFailed, WalWriter
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.errors import WalFailed
 from smtpraft.storage.simdisk import DiskOperation, PowerLoss, SimulatedDisk
 from smtpraft.storage.stats import WalStats
+from smtpraft.storage.wal import Wal
+from smtpraft.storage.writer import WalWriter
 from tests.rig.waiting import until_blocking
 
 CLUSTER = b"0123456789abcdef"

@@ -9,7 +9,8 @@ from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.state.members import Member
 from smtpraft.consensus import RawNode
 from smtpraft.fastlog import Log
-from smtpraft.storage import HardState, Identity
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.identity import Identity
 from smtpraft.tools.simulator.plan import Plan
 from smtpraft.tools.simulator.records import Mark
 from smtpraft.types import NodeId

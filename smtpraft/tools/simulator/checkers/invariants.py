@@ -22,7 +22,7 @@ from smtpraft.consensus.election import TRANSFER
 from smtpraft.consensus.leader import _lease_stands as lease_stands
 from smtpraft.consensus.messages import SnapshotMeta
 from smtpraft.fastlog import Log
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 from smtpraft.tools.simulator.checkers.facts import LogWrite, Machine, Mirror, Process, StateBeforeVote
 from smtpraft.tools.simulator.records import RESTORED, Committed, Mark
 from smtpraft.tools.simulator.violation import Violation

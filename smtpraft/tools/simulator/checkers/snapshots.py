@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from smtpraft.consensus import ConfState, SnapshotMeta
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 from smtpraft.tools.simulator.violation import Violation
 from smtpraft.types import NodeId
 

@@ -22,7 +22,7 @@ from smtpraft.consensus import (
 )
 from smtpraft.consensus.election import TRANSFER
 from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2, Log, block_range
-from smtpraft.storage import HardState as StoredState
+from smtpraft.storage.batch import HardState as StoredState
 from smtpraft.tools.simulator import records
 from smtpraft.tools.simulator.checkers import specification
 from smtpraft.tools.simulator.checkers.specification import AppendResult, State, Unexplained, require

@@ -24,8 +24,8 @@ from smtpraft.node.mail import MailService
 from smtpraft.node.monitoring.condition import OwnCondition
 from smtpraft.node.monitoring.readings import Readings
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.smtp import SmtpServer
-from smtpraft.spool import SpoolClient
+from smtpraft.smtp.server import SmtpServer
+from smtpraft.spool.client import SpoolClient
 
 log = logging.getLogger("smtpraft.simulator.mail.status")
 

@@ -11,7 +11,9 @@ from typing import Any, Protocol
 
 from smtpraft.config import SmtpSettings
 from smtpraft.protocols.tls.certificates import Certificates
-from smtpraft.smtp import Services, SmtpServer, services
+from smtpraft.smtp import services
+from smtpraft.smtp.server import SmtpServer
+from smtpraft.smtp.services import Services
 from smtpraft.spool.client import Submission
 from smtpraft.spool.types import Envelope, MessageId
 from tests.rig.parts.people import People

@@ -17,13 +17,14 @@ from typing import Any
 import pytest
 import trustme
 
+from smtpraft.compiled import is_compiled
 from smtpraft.config import ENGINES
 from smtpraft.protocols.tls import server as tls_server
 from smtpraft.protocols.tls.layer import OLD_CIPHERS
 from smtpraft.protocols.tls.server import LAST_FLIGHT_BYTES_MAX
 from smtpraft.runtime.keyfiles.pem import load_pem
 from smtpraft.runtime.turns import PASS_S
-from smtpraft.smtp import COMPILED
+from smtpraft.smtp import session as session_module
 from tests.rig.certificates import CertificateFolder
 from tests.rig.clock import HOUR_S, Clock
 from tests.rig.parts.halves import plain_modules
@@ -42,7 +43,7 @@ def shop(tmp_path: Path) -> CertificateFolder:
     return CertificateFolder(tmp_path)
 
 
-@pytest.fixture(params=[*ENGINES, *([PLAIN] if COMPILED else [])])
+@pytest.fixture(params=[*ENGINES, *([PLAIN] if is_compiled(session_module) else [])])
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     if request.param == PLAIN:
         monkeypatch.setattr("smtpraft.smtp.server.SessionProtocol", plain_modules()["session"].SessionProtocol)

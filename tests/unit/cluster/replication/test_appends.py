@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.cluster.replication.appends import PIECE_BYTES_MAX, Appends, Write
 from smtpraft.fastlog import ENTRY_NORMAL, Log
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 
 MIB = 1024 * 1024
 

@@ -28,7 +28,10 @@ from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import Envelope, Outcome, Recipient, delivered, message_id, number_of
-from smtpraft.storage import HardState, Identity, MemberStatus, RealDisk, Wal
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.disk import RealDisk
+from smtpraft.storage.identity import Identity, MemberStatus
+from smtpraft.storage.wal import Wal
 from smtpraft.types import NodeId
 from tests.rig import long_forms
 from tests.rig.parts.spool import outcomes_command

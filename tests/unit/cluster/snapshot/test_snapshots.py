@@ -36,8 +36,10 @@ from smtpraft.cluster.snapshot.snapshots import begin_at, complete, install, res
 from smtpraft.consensus import ConfState
 from smtpraft.errors import Fatal, NewerFormat
 from smtpraft.fastlog import ENTRY_NORMAL, CorruptFrame, Log, crc32c
-from smtpraft.storage import HardState, Wal, WalFull
+from smtpraft.storage.batch import HardState
+from smtpraft.storage.errors import WalFull
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
+from smtpraft.storage.wal import Wal
 from smtpraft.types import NodeId
 from tests.rig import long_forms
 

@@ -12,7 +12,7 @@ from smtpraft.cluster.snapshot.format import FOR_REBUILD, SnapshotInfo
 from smtpraft.cluster.snapshot.snapshots import STUCK_S, RestartForRoom, Snapshots
 from smtpraft.cluster.state.runtime import REAL
 from smtpraft.consensus import ConfState
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 from smtpraft.storage.simdisk import SimulatedDisk
 from smtpraft.types import NodeId
 

@@ -11,7 +11,7 @@ import pytest
 from smtpraft.cluster.state.log_loss import Abstention, gap_before_log, initial_hard_state
 from smtpraft.errors import Fatal
 from smtpraft.fastlog import Log
-from smtpraft.storage import HardState
+from smtpraft.storage.batch import HardState
 
 
 class Files(Executor):

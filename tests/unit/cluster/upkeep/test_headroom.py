@@ -12,8 +12,9 @@ import pytest
 from smtpraft.cluster.upkeep.headroom import Headroom
 from smtpraft.fastlog import Log
 from smtpraft.spool.database import snapshot
-from smtpraft.storage import RealDisk, Wal
+from smtpraft.storage.disk import RealDisk
 from smtpraft.storage.disk_space import Watermarks
+from smtpraft.storage.wal import Wal
 from tests.rig.parts.spool import AppliedSpool
 
 UNIT: Final = 64 * 1024  # stands for a MiB

@@ -11,7 +11,7 @@ import pytest
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.runtime.frames import HEAD
 from smtpraft.runtime.link import OpenCalls
-from smtpraft.smtp import People
+from smtpraft.smtp.services import People
 from smtpraft.spool.recordclient import Records
 from smtpraft.workers import lookup_cache
 from smtpraft.workers.frames import NodeState
