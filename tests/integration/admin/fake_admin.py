@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import tempfile
 from argparse import Namespace
 from collections.abc import Callable, Sequence
@@ -16,7 +15,7 @@ from smtpraft.admin.metrics import queue_metrics, raft_metrics
 from smtpraft.admin.queue import QueueHandlers
 from smtpraft.admin.server import Admin
 from smtpraft.admin.status import ProbeHandlers, StatusHandlers
-from smtpraft.admin.troubles.readiness import LEVEL_WAIT_S, Readiness
+from smtpraft.admin.troubles.readiness import Readiness
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli.parser import build_parser
 from smtpraft.client.api import ApiClient, HttpResponse
@@ -256,7 +255,6 @@ class Bench:
         readiness = Readiness(
             node=self.node,
             has_majority=lambda: self.node.quorum,
-            clock=itertools.count(step=LEVEL_WAIT_S).__next__,
             is_draining=lambda: self.admin.draining,
             filters_work=lambda: self.filters_work,
         )

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.features import Feature
 from smtpraft.policy.logins.bans import Bans
 from smtpraft.policy.logins.hashing import Hashing
 from smtpraft.policy.logins.users import Users
@@ -79,6 +78,6 @@ async def records(tmp_path: Path) -> AsyncIterator[Records]:
     bench = AppliedSpool(str(tmp_path / "spool.db"))
     client = SpoolClient(Node(bench), bench.machine)
     client.attach(asyncio.get_running_loop())
-    yield Records(Node(bench), bench.machine, client, level=lambda: Feature.GRANTS)
+    yield Records(Node(bench), bench.machine, client, level=lambda: LEVEL)
     await client.close()
     bench.machine.close()

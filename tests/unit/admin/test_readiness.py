@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from smtpraft.admin.troubles.condition import NodeCondition
-from smtpraft.admin.troubles.readiness import CHECKS, COMMIT_WAIT_S, LEASE_WAIT_S, LEVEL_WAIT_S, Readiness
+from smtpraft.admin.troubles.readiness import CHECKS, COMMIT_WAIT_S, LEASE_WAIT_S, Readiness
 from smtpraft.admin.troubles.rules import ClusterFacts, judge
-from smtpraft.cluster.base.level import LEVEL
+from smtpraft.cluster.base.level import LEVEL, PREVIOUS
 
 
 def readiness_of(now: list[float] | None = None, **facts: Any) -> Readiness:
@@ -56,16 +56,6 @@ def test_each_fault_fails_its_own_check_and_is_one_trouble(name: str) -> None:
     assert trouble.remedy
 
 
-def test_a_level_that_does_not_rise_keeps_no_node_from_service() -> None:
-    now = [100.0]
-    upgrading = readiness_of(now, level=2, level_waits_for=("b",), peers=(SimpleNamespace(id="b", reachable=True),))
-    assert upgrading.failed() == ("level",)
-    now[0] += LEVEL_WAIT_S
-    assert upgrading.failed() == ()
-    assert not readiness_of(level=1, level_waits_for=("b",), peers=(SimpleNamespace(id="b", reachable=False),)).failed()
-    assert not readiness_of(level=3, level_waits_for=("b",)).failed()
-
-
 def test_a_node_that_hears_its_leader_but_gets_no_lease_is_not_ready() -> None:
     now = [100.0]
     readiness = readiness_of(now, lease_held=False)
@@ -93,3 +83,8 @@ def test_changes_are_logged_from_the_first_readiness_on(caplog: pytest.LogCaptur
     for _ in range(6):
         readiness.observe()
     assert [text.partition(" reason=")[0] for text in caplog.messages] == ["ready", "not ready checks=filters", "ready"]
+
+
+def test_a_node_is_ready_only_from_the_previous_releases_level_on() -> None:
+    assert readiness_of(level=PREVIOUS - 1).failed() == ("level",)
+    assert not readiness_of(level=PREVIOUS, level_waits_for=("b",)).failed()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from smtpraft.config import Config, SmtpSettings
-from smtpraft.features import Feature
 from smtpraft.node.notices import NoticeRecipients
 from smtpraft.policy.recipients.lookup import AddressBook
 from smtpraft.policy.recipients.result import RecipientAnswer
@@ -84,8 +83,8 @@ class BookRig:
         return found[0]
 
 
-def notified(rig: BookRig, address: str, level: int = Feature.ADDRESSED_NOTICES) -> Sequence[str] | None:
+def notified(rig: BookRig, address: str) -> Sequence[str] | None:
     found: list[Sequence[str] | None] = []
-    NoticeRecipients(rig.book, rig.book, level=lambda: level).find(address, found.append)
+    NoticeRecipients(rig.book, rig.book).find(address, found.append)
     (recipients,) = found
     return recipients

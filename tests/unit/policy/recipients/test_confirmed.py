@@ -9,9 +9,9 @@ from typing import cast
 
 import pytest
 
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.errors import NotReplicated
-from smtpraft.features import Feature
 from smtpraft.policy.recipients.aliases import Aliases
 from smtpraft.policy.recipients.confirmed import UNCERTAIN, ConfirmedBook
 from smtpraft.policy.recipients.lookup import UNKNOWN, AddressBook
@@ -66,7 +66,7 @@ class Site:
         self.start()
 
     def records(self, node: Node, changes: SpoolClient | Late) -> Records:
-        return Records(node, self.bench.machine, cast(SpoolClient, changes), level=lambda: Feature.RECORDS)
+        return Records(node, self.bench.machine, cast(SpoolClient, changes), level=lambda: LEVEL)
 
     def start(self) -> None:
         """Have a node that begins: it has read nothing yet."""

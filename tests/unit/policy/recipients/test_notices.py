@@ -1,8 +1,7 @@
-"""Who gets a notification, by the cluster's level and the mail store's state."""
+"""Who gets a notification, by the mail store's state."""
 
 from __future__ import annotations
 
-from smtpraft.features import Feature
 from smtpraft.spool.recordclient import Records
 
 from .book import BookRig, Store, notified
@@ -10,11 +9,10 @@ from .book import BookRig, Store, notified
 ANNA = "anna@example.org"
 
 
-async def test_recipients_are_named_only_if_they_differ_and_all_members_can_read_them(records: Records) -> None:
+async def test_recipients_are_named_only_if_they_differ(records: Records) -> None:
     rig = BookRig(records, Store("lmtp", (ANNA,)))
     await rig.alias("sales@example.org", ANNA)
     assert notified(rig, "sales@example.org") == (ANNA,)
-    assert notified(rig, "sales@example.org", Feature.ADDRESSED_NOTICES - 1) == ()
     for address in (ANNA, "nobody@example.org", "sales@far.example"):
         assert notified(rig, address) == ()
 
@@ -43,5 +41,4 @@ async def test_a_double_bounce_goes_where_mail_for_the_postmaster_goes(records: 
     rig = BookRig(records, Store("lmtp", (ANNA,)), postmaster="admins@example.org")
     await rig.alias("admins@example.org", ANNA, "help@far.example")
     assert notified(rig, "") == (ANNA, "help@far.example")
-    assert notified(rig, "", Feature.DOUBLE_BOUNCES - 1) == ()
     assert notified(BookRig(records, Store("lmtp", (ANNA,))), "") == ()  # `postmaster` has no mailbox
