@@ -16,8 +16,6 @@ from typing import Final, NamedTuple
 ROOT: Final = Path(__file__).parents[1]
 README: Final = "../README.md"
 PAGES: Final = (README, *sorted(page.name for page in ROOT.glob("docs/*.md")))
-MOVED: Final = ("limits.md", "monitoring.md")
-"""Pages that only say where their subject is: earlier releases point to them."""
 
 TASK_PAGES: Final = (
     *("troubleshooting.md", "api.md", "api-reference.md", "certificates.md", "commands.md", "configuration.md"),

@@ -18,11 +18,10 @@ tests:
               description: "It answers 451 to its clients. Is a majority running, and can the nodes reach each other?"
       - {eval_time: 105s, alertname: SmtpraftNoLeader}
 
-  - name: a node without processor time has two causes, and one alert
+  - name: a node without processor time is stalled, and the alert names the cause
     interval: 1m
     input_series:
       - {series: 'smtpraft_raft_stalled{job="smtpraft", instance="a", cause="cpu"}', values: "1x3"}
-      - {series: 'smtpraft_raft_stalled{job="smtpraft", instance="a", cause="starved"}', values: "1x3"}
     alert_rule_test:
       - eval_time: 2m
         alertname: SmtpraftStalled

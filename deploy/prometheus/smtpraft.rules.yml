@@ -102,7 +102,7 @@ groups:
           description: "A 250 takes at least that long. Compare sync and round-trip times to see which it is."
 
       - alert: SmtpraftStalled
-        expr: smtpraft_raft_stalled{cause!="starved"} == 1
+        expr: smtpraft_raft_stalled == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -166,18 +166,14 @@ groups:
           description: "Processing them fails. smtpraft queue list shows why; smtpraft queue release ID tries again."
 
       - alert: SmtpraftRouteRefuses
-        expr: >-  # release 0.4.0 has only the second metric
-          smtpraft_route_trouble_messages{level="critical"} > 0
-          or on (instance) smtpraft_routes_refusing{level="critical"} > 0
+        expr: smtpraft_route_trouble_messages{level="critical"} > 0
         labels: {severity: critical}
         annotations:
           summary: "Mail of {{ $labels.instance }} does not leave by {{ $labels.route }}"
           description: "`smtpraft status` says what to do. The reply: {{ $labels.reply }}"
 
       - alert: SmtpraftRouteBounces
-        expr: >-  # release 0.4.0 has only the second metric
-          smtpraft_route_trouble_messages{level="warning"} > 0
-          or on (instance) smtpraft_routes_refusing{level="warning"} > 0
+        expr: smtpraft_route_trouble_messages{level="warning"} > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.route }} refuses or defers much of the mail of {{ $labels.instance }}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import json
 import re
 import shlex
 from collections.abc import Iterable
@@ -13,12 +12,11 @@ from typing import Final
 
 import pytest
 
-from smtpraft._version import __version__
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.postfix import ALIASES, equivalents
 from smtpraft.cli.reference import grammar
 from smtpraft.cli.sendmail import options as sendmail_options
-from tests.manual import IN_A_CLONE, MOVED, PAGES, README, ROOT, TYPED_BY, blocks, prose, read, sections, to_type
+from tests.manual import IN_A_CLONE, PAGES, README, ROOT, TYPED_BY, blocks, prose, read, sections, to_type
 
 pytestmark = pytest.mark.skipif(not (ROOT / "Makefile").exists(), reason="not in a tree of the source")
 
@@ -33,13 +31,13 @@ RELEASED_ANCHORS: Final = {
     "certificates.md": "certificates-by-acme dane source-address",
     "filters.md": "block-lists greylist handlers limits milters options-of-a-filter spf-dkim-and-dmarc "
     "the-senders-domain when-a-filter-fails",
-    "operations.md": "access-to-key-files back-up behind-a-load-balancer",
+    "operations.md": "back-up behind-a-load-balancer",
     "people.md": "logins-without-the-domain who-may-send-as-whom",
     "queue.md": "disk-space double-bounces notifications personal-data quarantine",
     "relay.md": "clients-with-faulty-smtp",
     "scaling.md": "timeouts workers",
 }
-"""The headings that released programs name in their messages, or in the descriptions of their settings."""
+"""The headings that the previous release names in its messages, or in the descriptions of its settings."""
 
 
 def files_in(*folders: str) -> list[Path]:
@@ -138,7 +136,7 @@ def test_every_link_leads_to_a_file_and_a_heading() -> None:
         here = (ROOT / "docs" / page).resolve()
         for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", prose(page)):
             target = (here.parent / path).resolve() if path else here
-            if not target.exists() or target.name in MOVED or (anchor and anchor not in anchors(target)):
+            if not target.exists() or (anchor and anchor not in anchors(target)):
                 broken.append((page, path, anchor))
     assert not broken
 
@@ -151,7 +149,7 @@ def test_the_pages_and_headings_that_the_source_names_exist() -> None:
         named = re.findall(r"""(?<![\w/])docs/([\w/-]+\.\w+)`?(?:, "([A-Z][^"\n]+)"[):])?""", text)
         named += [(f"{page}.md", "") for page in re.findall(r"smtpraft help manual (?!changelog)([a-z-]+)", text)]
         for path, heading in named:
-            if not (ROOT / "docs" / path).exists() or path in MOVED or (heading and heading not in read(path)):
+            if not (ROOT / "docs" / path).exists() or (heading and heading not in read(path)):
                 broken.append((str(file.relative_to(ROOT)), path, heading))
     assert not broken
 
@@ -178,7 +176,7 @@ def test_no_runbook_deletes_a_data_directory() -> None:
 
 
 def test_the_readme_links_every_page() -> None:
-    assert set(re.findall(r"\]\(docs/([\w-]+\.md)", read(README))) == set(PAGES) - {README, *MOVED}
+    assert set(re.findall(r"\]\(docs/([\w-]+\.md)", read(README))) == set(PAGES) - {README}
 
 
 def test_the_source_files_that_the_design_and_the_list_of_tests_name_exist() -> None:
@@ -198,14 +196,3 @@ def test_no_page_names_a_commit() -> None:
     """The table of formats in release/README.md does."""
     for page in PAGES:
         assert not re.findall(r"\b(?!ed25519)(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7}\b", prose(page)), page
-
-
-def test_only_the_upgrade_steps_name_older_releases() -> None:
-    """The page of figures names the release on which they were measured."""
-    measured = json.loads((ROOT / "benches/figures.json").read_text())["facts"]["smtpraft"].split()[0]
-    for page in set(PAGES) - {"older-releases.md"}:
-        text = read(page)
-        # These commits have eight digits, like other ids.
-        assert not re.findall("69cfb317|6f1245e8|2ee4c895|730a73f6|fff210f0|89b5287c", text), page
-        named = set(re.findall(r"(?<![\w.])0\.\d+\.0(?!\.?\d)", text))
-        assert named <= {measured if page == "performance.md" else __version__}, page

@@ -9,21 +9,13 @@ from typing import Final
 import pytest
 
 from smtpraft.cli import main
-from tests.manual import MOVED, PAGES, README, read
+from tests.manual import PAGES, README, read
 
-RELEASED_PAGES: Final = {
-    "4d336be": "api configuration containers design getting-started index library metrics operations performance "
-    "reliability runbooks three-machines",
-    "d13857e": "commands distance figures internet monitoring people queue running sendmail",
-    "69cfb317": "certificates domain dovecot-rspamd filters finding-mail from-postfix limits page planted-bugs postfix "
-    "scaling tasks troubleshooting",
-    "6f1245e8": "relay rules",
-    "2ee4c895": "all-limits api-routes files older-releases settings",
-    "730a73f6": "programs",
-    "fff210f0": "failures",
-    "89b5287c": "api-reference handlers in-front internals mail-store postfix queue-reference receiving signs",
-}
-"""The pages that each release has added. Its messages, its help and its files in deploy/ may name any of them."""
+RELEASED_PAGES: Final = (
+    "certificates containers files filters from-postfix in-front mail-store operations page people receiving relay "
+    "rules scaling settings signs tasks troubleshooting"
+)
+"""The pages that the previous release names in its messages, its help and its files in deploy/."""
 
 
 def printed(capsys: pytest.CaptureFixture[str], *words: str) -> str:
@@ -33,7 +25,7 @@ def printed(capsys: pytest.CaptureFixture[str], *words: str) -> str:
 
 def test_every_page_is_listed_and_can_be_printed(capsys: pytest.CaptureFixture[str]) -> None:
     listed = re.findall(r"^  ([a-z-]+)  ", printed(capsys), re.MULTILINE)
-    assert {f"{name}.md" for name in listed} == {*PAGES, "changelog.md", "security.md"} - {README, *MOVED}
+    assert {f"{name}.md" for name in listed} == {*PAGES, "changelog.md", "security.md"} - {README}
     for name in listed:
         text = printed(capsys, name)
         assert text.startswith("# "), name
@@ -64,11 +56,6 @@ def test_a_word_of_a_heading_leads_to_its_page(capsys: pytest.CaptureFixture[str
     assert re.search(r"pages on that subject: .*filters", capsys.readouterr().err)
 
 
-@pytest.mark.parametrize("release", RELEASED_PAGES)
-def test_each_page_name_of_a_release_still_works(release: str, capsys: pytest.CaptureFixture[str]) -> None:
-    for name in RELEASED_PAGES[release].split():
-        assert printed(capsys, f"docs/{name}.md").startswith("# ")
-
-
-def test_a_former_name_leads_to_the_page_that_has_its_subject(capsys: pytest.CaptureFixture[str]) -> None:
-    assert printed(capsys, "runbooks") == printed(capsys, "operations")
+def test_each_page_that_the_previous_release_names_still_exists(capsys: pytest.CaptureFixture[str]) -> None:
+    for name in RELEASED_PAGES.split():
+        assert printed(capsys, name).startswith("# ")
