@@ -20,7 +20,8 @@ smtpraft-sendmail, for a machine whose own programs send through it, instead of 
     /var/spool/smtpraft                        keeps what no node takes now; smtpraft-kept.path sends it later
 
 An upgrade leaves the nodes running on what they have loaded. The package prints the commands with which the operator
-holds the cluster's level, and then restarts them, one machine after the other.
+holds the cluster's level, and then restarts them, one machine after the other. From any release before the previous
+one, it prints how to stop all nodes first.
 Reproducible as the wheels are: the only date in them is `source_epoch()`.
 """
 
@@ -131,7 +132,7 @@ PREINST: Final = (ROOT / "deploy/systemd/create-user").read_text("utf-8")
 VERSION: Final = re.findall(r'"(.*)"', (ROOT / "smtpraft/_version.py").read_text("utf-8"))[-1]
 _RELEASES: Final = re.findall(r"^## (\d\S*)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
 PREVIOUS: Final = next(release for release in _RELEASES if release != VERSION)
-"""The only release to which an upgrade can go back."""
+"""The only release whose nodes run beside this one's, and to which an upgrade can go back."""
 POSTINST: Final = f"""\
 #!/bin/sh
 set -e
@@ -147,29 +148,52 @@ may_go_back() {{
     dpkg --compare-versions "$earlier" lt {VERSION} && dpkg --compare-versions "$earlier" ge-nl {PREVIOUS}
 }}
 
-# The level 1 holds whichever level the cluster has.
-hold_commands() {{
+nodes() {{
     for file in /etc/smtpraft/*.toml; do
-        data=/var/lib/smtpraft/$(basename "$file" .toml)
-        if [ -d "$data" ]; then
-            echo "    echo 1 | install -m 644 /dev/stdin $data/hold-level"
+        node=$(basename "$file" .toml)
+        if [ -d "/var/lib/smtpraft/$node" ] || [ -d "/var/lib/private/smtpraft/$node" ]; then
+            echo "$node"
         fi
     done
 }}
 
+advise_stopping_all() {{
+    echo "smtpraft: nodes of $earlier cannot run beside this release. Do not restart one machine at a time."
+    echo "1. Back up: that is the only way back. Then install this package on all machines."
+    echo "2. Stop the node on each machine. Senders keep their mail, and try again later."
+    echo "    systemctl stop 'smtpraft@*'"
+    echo "3. When all nodes have stopped, start each. Delete its file hold-level first, if it has one."
+    for node in ${{nodes:-NODE}}; do
+        echo "    smtpraft config check && systemctl start smtpraft@$node"
+    done
+    echo "4. Wait for QUORUM OK."
+    echo "    smtpraft check quorum --wait 120"
+    echo "More: smtpraft help manual operations"
+}}
+
 advise() {{
-    hold=$(hold_commands)
-    if may_go_back && {{ [ -n "$hold" ] || is_running; }}; then
+    nodes=$(nodes)
+    if [ -z "$nodes" ] && ! is_running; then
+        return
+    elif dpkg --compare-versions "$earlier" lt-nl {PREVIOUS}; then
+        advise_stopping_all
+    elif may_go_back; then
         echo "smtpraft: take these steps now, as root, and only then upgrade the next machine."
         echo "1. Hold the cluster's level. Without a hold, the way back to {PREVIOUS} closes with the last upgrade."
-        echo "${{hold:-    echo 1 | install -m 644 /dev/stdin DATA_DIR/hold-level}}"
+        # The level 1 holds whichever level the cluster has.
+        for node in $nodes; do
+            echo "    echo 1 | install -m 644 /dev/stdin /var/lib/smtpraft/$node/hold-level"
+        done
+        if [ -z "$nodes" ]; then
+            echo "    echo 1 | install -m 644 /dev/stdin DATA_DIR/hold-level"
+        fi
         if is_running; then
             echo "2. Restart the node, which still runs the earlier build. Wait for QUORUM OK."
             echo "    $restart"
         else
             echo "2. Start the node."
         fi
-        echo "3. See which nodes are left. After the last one, this says how to finish the upgrade."
+        echo "3. See which nodes are left, and how to finish. If this says to stop all nodes, do that instead."
         echo "    smtpraft status"
         echo "To go back before you finish, remove new settings, and install the packages of {PREVIOUS} again:"
         echo "    apt-get install --allow-downgrades FILES"

@@ -1,6 +1,6 @@
 """What `smtpraft status` says during an upgrade: who is not upgraded yet, who holds the level, and how to finish.
 
-The nodes that answer may run different releases. A node of an older release sees no hold of a level that it lacks.
+The nodes that answer may run different releases. A node of the previous release sees no hold of a level that it lacks.
 """
 
 from __future__ import annotations
@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from smtpraft.cluster.base.level import FIRST, PREVIOUS
+from smtpraft.control import old_cluster
 from smtpraft.runtime.service_manager import SYSTEMD, manager
 from smtpraft.types import node_order
 
 Statuses = Sequence[Mapping[str, Any]]
 """The answers of `/v1/status`: at least one."""
 
-_ANY_LEVEL: Final = 1  # in `hold-level`, the lowest level holds whichever the cluster has
 _STEPS: Final = "`smtpraft help manual operations` has the steps."
 _FINISH: Final = (
     "rm -f /var/lib/smtpraft/*/hold-level && systemctl restart 'smtpraft@*.service' && smtpraft check quorum --wait 120"
@@ -23,7 +24,12 @@ _FINISH: Final = (
 
 def upgrade_lines(found: Statuses, overview: Mapping[str, Any]) -> Iterator[str]:
     """Yield a notice, with its details indented, for each thing that keeps the cluster from raising its level."""
-    level = max(facts.get("level", 1) for facts in found)
+    level = max(facts.get("level", FIRST.cluster) for facts in found)
+    if level < PREVIOUS:
+        if any(facts.get("applied_index") for facts in found):  # else a new cluster waits for its founders
+            yield f"smtpraft: {old_cluster.too_low(level)}"
+            yield f"  {old_cluster.STOP_ALL} {_STEPS}"
+        return
     holders = {node for facts in found for node in facts.get("level_held_by", ())}
     awaited = _awaited(found, holders)
     if awaited:
@@ -36,7 +42,7 @@ def upgrade_lines(found: Statuses, overview: Mapping[str, Any]) -> Iterator[str]
         yield f"  No upgraded node holds the level. Without a hold, the way back closes with the last upgrade. {_STEPS}"
     for facts in found:
         node, hold = facts["node_id"], facts.get("level_hold")
-        if hold is None or (node in holders and hold in (_ANY_LEVEL, level)):
+        if hold is None or (node in holders and hold in (FIRST.cluster, level)):
             continue
         said = f"smtpraft: hold-level of {node} says {hold}"
         if hold < level:

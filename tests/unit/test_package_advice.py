@@ -44,13 +44,22 @@ def test_a_node_with_its_data_elsewhere_is_told_of_the_hold_too(tmp_path: Path) 
     assert text.index("DATA_DIR/hold-level") < text.index(RESTART)
 
 
-@pytest.mark.parametrize("earlier", ["0.3.0", f"{__version__}+deb12", "99.0.0+deb13"])
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("earlier", ["0.3.0", "0.6.0+deb12"])
+def test_users_of_older_releases_are_told_to_stop_all_nodes(tmp_path: Path, earlier: str, is_running: bool) -> None:
+    text = printed(tmp_path, earlier, is_running=is_running)
+    assert text.index("Back up") < text.index("systemctl stop") < text.index("systemctl start smtpraft@mx1")
+    assert RESTART not in text
+    assert "echo 1" not in text
+
+
+@pytest.mark.parametrize("earlier", [f"{__version__}+deb12", "99.0.0+deb13"])
 def test_no_way_back_is_offered_to_any_release_but_the_previous(tmp_path: Path, earlier: str) -> None:
     text = printed(tmp_path, earlier)
     assert RESTART in text
     assert "hold-level" not in text
 
 
-@pytest.mark.parametrize("earlier", ["", deb.PREVIOUS])
+@pytest.mark.parametrize("earlier", ["", "0.6.0", deb.PREVIOUS])
 def test_a_machine_without_a_node_gets_no_advice(tmp_path: Path, earlier: str) -> None:
     assert printed(tmp_path, earlier, is_running=False, nodes=()) == ""

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 from smtpraft._version import __version__
 from smtpraft.cli.checks.send_rights import lost_rights
-from smtpraft.cli.settings import remote
-from smtpraft.cli.settings.effective import client_for
-from smtpraft.client.api import ApiClient
+from smtpraft.cli.settings.effective import client_for, own_status
 from smtpraft.client.exits import CommandError
+from smtpraft.cluster.base.level import FIRST, PREVIOUS
+from smtpraft.control import old_cluster
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import RouteKind, Routes
 from smtpraft.node import hold_level
@@ -29,9 +29,11 @@ _CHANGELOG: Final = "`smtpraft help manual changelog` explains these steps of th
 
 def upgrade_steps(loaded: Loaded) -> list[str]:
     """Return one line for each step, or none if no upgrade is under way. `loaded` has the settings in effect."""
-    if not _is_upgrading(loaded):
+    data_dir = loaded.config.node.data_dir
+    status = own_status(loaded) if os.path.isdir(data_dir) else {}
+    if status.get("version", __version__) == __version__ and not os.path.lexists(hold_level.path_in(data_dir)):
         return []
-    steps = [*steps_for_settings(loaded), *_steps_for_people(loaded)]
+    steps = [*_steps_for_level(status), *steps_for_settings(loaded), *_steps_for_people(loaded)]
     return [*(f"upgrade: {step}" for step in steps), _CHANGELOG] if steps else []
 
 
@@ -87,15 +89,6 @@ def _steps_for_people(loaded: Loaded) -> Iterator[str]:
         yield f"{user} loses the right to send as {address}; to keep it, run `{grant}`"
 
 
-def _is_upgrading(loaded: Loaded) -> bool:
-    data_dir = loaded.config.node.data_dir
-    if os.path.lexists(hold_level.path_in(data_dir)):
-        return True
-    try:
-        return os.path.isdir(data_dir) and _release_of(client_for(loaded)) != __version__
-    except CommandError:
-        return False
-
-
-def _release_of(client: ApiClient) -> str:
-    return str(remote.read(client, "/v1/status", warns=False).get("version"))
+def _steps_for_level(status: Mapping[str, Any]) -> Iterator[str]:
+    if status.get("peers") and (level := status.get("level", FIRST.cluster)) < PREVIOUS:
+        yield f"{old_cluster.too_low(level)}. {old_cluster.STOP_ALL}"

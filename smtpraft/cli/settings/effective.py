@@ -8,6 +8,7 @@ from base64 import b64decode
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
+from typing import Any
 from urllib.parse import quote
 
 from smtpraft.cli.settings import remote
@@ -141,6 +142,14 @@ def client_for(file: Loaded) -> ApiClient:
     endpoints, token_file = endpoints_from(None, file.path)
     token, note = token_from(None, token_file)
     return ApiClient(endpoints, token=token, tls=tls_from(None, None, None), note=note, token_named=False)
+
+
+def own_status(file: Loaded) -> dict[str, Any]:
+    """Return the `/v1/status` of the node that `file` configures, or nothing if the node does not answer."""
+    try:
+        return dict(remote.read(client_for(file), "/v1/status", warns=False))
+    except CommandError:
+        return {}
 
 
 def _own_only(file: Loaded, why: str) -> InEffect:

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from smtpraft.control.revisions import pack
-from smtpraft.features import Feature
 from smtpraft.node import hold_level
 from smtpraft.protocols.mail.programurl import shown_url
 from tests.rig.cluster.commands import smtpraft, typed
@@ -24,6 +23,7 @@ from tests.rig.waiting import until
 pytestmark = pytest.mark.nodes
 
 URL = "http://127.0.0.1:1/mail"
+WITH_QUERY = f"{URL}?token=b9Zt"
 PLAIN = 'delivery.routes = [{ domain = "*", to = "discard:" }]\n'
 WITH_PROGRAM = f"""smtp.local_domains = ["a.example"]
 delivery.routes = [{{ domain = "a.example", to = "{URL}" }}, {{ domain = "*", to = "discard:" }}]
@@ -33,7 +33,6 @@ delivery.routes = [{{ domain = "a.example", to = "{URL}" }}, {{ domain = "*", to
 async def test_no_request_but_one_on_the_socket_adds_a_route_to_a_program_or_changes_it(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (node, session):
         document = node.mail.document
-        await until(lambda: node.node.level >= Feature.HTTP_ROUTES)
         await document.revisions.activate(await document.revisions.add_draft(pack(PLAIN)), 0, "", "")
         await document.wait_in_use()
 
@@ -148,22 +147,23 @@ async def test_the_next_owner_sends_the_same_key_and_bytes(tmp_path: Path) -> No
 
 
 async def test_a_node_that_holds_the_level_refuses_the_route_in_its_file(tmp_path: Path) -> None:
-    async with Stage(tmp_path, count=1, start=False, expected=["needs level 8"]) as stage:
+    async with Stage(tmp_path, count=1, start=False, expected=["needs level 9"]) as stage:
         (node,) = stage.cluster.nodes
         (node.directory / "data").mkdir(mode=0o700, exist_ok=True)
-        (hold := node.directory / "data" / hold_level.FILE_NAME).write_text("7\n")
+        (hold := node.directory / "data" / hold_level.FILE_NAME).write_text("8\n")
         await stage.cluster.start()
-        node.configure(delivery={"routes": [{"domain": "*", "to": URL}]})
+        node.configure(delivery={"routes": [{"domain": "*", "to": WITH_QUERY}]})
         for command in (("reload",), ("config", "check")):
             result = await smtpraft(*command, "--config", config_of(node))
             assert result.returncode != 0
-            assert "needs level 8, but a member has the file hold-level" in result.stdout + result.stderr
+            assert "needs level 9, but a member has the file hold-level" in result.stdout + result.stderr
+        hold.write_text("1\n")  # the node knows which level that holds
+        assert "needs level 9" in (await smtpraft("config", "check", "--config", config_of(node))).stderr
         stage.kill(node)
-        status, logged = await stage.cluster.fails_to_start(node)
-        assert (status, "needs level 8" in logged) == (78, True)
-        hold.write_text("1\n")
-        status, logged = await stage.cluster.fails_to_start(node)
-        assert (status, "needs level 8" in logged) == (78, True)
+        for level in (8, 1):
+            hold.write_text(f"{level}\n")
+            status, logged = await stage.cluster.fails_to_start(node)
+            assert (status, "needs level 9" in logged) == (78, True)
         hold.unlink()
         await stage.cluster.start()
         await wait_level(stage.cluster)
@@ -177,7 +177,7 @@ async def test_the_hold_of_any_level_keeps_the_routes_of_the_level_that_is_reach
         (node.directory / "data" / hold_level.FILE_NAME).write_text("1\n")
         await stage.restart(*stage.kill(node))
         await wait_level(stage.cluster)
-        node.configure(delivery={"routes": [{"domain": "*", "to": URL}]})
+        node.configure(delivery={"routes": [{"domain": "*", "to": WITH_QUERY}]})
         for command in (("reload",), ("config", "check")):
             result = await smtpraft(*command, "--config", config_of(node))
             assert result.returncode == 0, result.stdout + result.stderr

@@ -9,15 +9,15 @@ import pytest
 from smtpraft.cli import status
 from smtpraft.cli.upgrade_advice import upgrade_lines
 
-LEFT = "smtpraft: level 7 until these nodes are upgraded and up: "
+LEFT = "smtpraft: level 8 until these nodes are upgraded and up: "
 FINISH = "to finish the upgrade"
-MIXED = {"nodes": [{"id": "a", "version": "0.7.0"}, {"id": "b", "version": "0.6.0"}, {"id": "c"}]}
+MIXED = {"nodes": [{"id": "a", "version": "0.8.0"}, {"id": "b", "version": "0.7.0"}, {"id": "c"}]}
 
 
 def answer(node: str = "a", *, held_by: str = "", waits_for: str = "", down: str = "", **more: Any) -> dict[str, Any]:
     """Return the status of one of the nodes a, b and c. A string lists nodes."""
     peers = {peer: {"reachable": peer not in down} for peer in "abc" if peer != node}
-    levels = {"level": 7, "level_held_by": [*held_by], "level_waits_for": [*waits_for]}
+    levels = {"level": 8, "level_held_by": [*held_by], "level_waits_for": [*waits_for]}
     return {"node_id": node, "peers": peers, "level_hold": 1 if node in held_by else None, **levels, **more}
 
 
@@ -39,7 +39,7 @@ def said(*found: dict[str, Any]) -> list[str]:
 def test_the_nodes_that_are_left_are_named_in_place_of_the_advice_to_finish(
     found: list[dict[str, Any]], left: str, holders: str
 ) -> None:
-    assert said(*found) == [LEFT + left, f"smtpraft: level 7 is held by {holders}; this keeps the way back open"]
+    assert said(*found) == [LEFT + left, f"smtpraft: level 8 is held by {holders}; this keeps the way back open"]
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_the_nodes_that_are_left_are_named_in_place_of_the_advice_to_finish(
 )
 def test_finishing_is_advised_when_only_holds_are_left(found: dict[str, Any], holders: str) -> None:
     first, *details = said(found)
-    assert first.startswith(f"smtpraft: level 7 is held by {holders}; {FINISH}")
+    assert first.startswith(f"smtpraft: level 8 is held by {holders}; {FINISH}")
     assert all(line.startswith("  ") for line in details)
 
 
@@ -67,12 +67,19 @@ def test_an_upgrade_without_a_hold_is_warned_of_and_the_start_of_a_cluster_is_no
 
 def test_nothing_is_said_without_an_upgrade() -> None:
     assert said(answer(down="c")) == []
-    assert said({"node_id": "a"}) == []  # the first release has no level
+    assert said(answer(level=1, applied_index=0, down="bc", waits_for="bc")) == []
+
+
+@pytest.mark.parametrize("level", [1, 7])
+def test_an_older_cluster_is_told_to_stop_all_nodes_and_is_promised_no_way_back(level: int) -> None:
+    fact, advice = said(answer(level=level, applied_index=20, held_by="a"))
+    assert f"the cluster is at level {level}," in fact
+    assert "stop all nodes" in advice
 
 
 def test_a_hold_that_came_too_late_is_named() -> None:
-    (line,) = said(answer(level=8, level_hold=1))
-    assert "says 1, but the cluster has reached level 8" in line
+    (line,) = said(answer(level=9, level_hold=1))
+    assert "says 1, but the cluster has reached level 9" in line
 
 
 @pytest.mark.parametrize("troubles", [[], [{"kind": "disk", "title": "Full", "details": [], "remedy": "Make room."}]])

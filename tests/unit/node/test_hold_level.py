@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.cli import main
 from smtpraft.client.exits import Exit
-from smtpraft.cluster.base.level import LEVEL
+from smtpraft.cluster.base.level import LEVEL, PREVIOUS
 from smtpraft.config import ConfigError
 from smtpraft.node import hold_level
 
@@ -17,9 +17,9 @@ from smtpraft.node import hold_level
 @pytest.mark.parametrize("encoding", ["ascii", "utf-8-sig", "utf-16", "utf-16-be"])
 def test_the_level_is_read_however_an_editor_saves_it(tmp_path: Path, encoding: str) -> None:
     assert hold_level.read(str(tmp_path)) is None
-    for text in ("6\n", "6 \r\n", "\n\t6"):
+    for text in ("8\n", "8 \r\n", "\n\t8"):
         (tmp_path / "hold-level").write_bytes(text.encode(encoding))
-        assert hold_level.read(str(tmp_path)) == 6
+        assert hold_level.read(str(tmp_path)) == 8
 
 
 @pytest.mark.parametrize("content", [b"", b"0.5.0", b"level = 6", b"6\n7", b"0", b"-6", b"\xff", b"%d" % (LEVEL + 1)])
@@ -27,6 +27,14 @@ def test_anything_but_a_level_is_refused(tmp_path: Path, content: bytes) -> None
     (tmp_path / "hold-level").write_bytes(content)
     with pytest.raises(ConfigError, match=r"hold-level .*write only the cluster's current level"):
         hold_level.read(str(tmp_path))
+
+
+@pytest.mark.parametrize("level", range(2, PREVIOUS))
+def test_a_level_below_the_previous_release_is_refused(tmp_path: Path, level: int) -> None:
+    (tmp_path / "hold-level").write_text(f"{level}\n")
+    with pytest.raises(ConfigError, match=rf"holds level {level}, .*Nothing was changed.*stop all nodes"):
+        hold_level.read(str(tmp_path))
+    assert f"cannot hold level {level}" in hold_level.warning("data", 1, level)
 
 
 @pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: path.symlink_to("gone")])
@@ -45,7 +53,8 @@ def check(data_dir: Path) -> int:
     ("text", "status", "said"),
     [
         ("1", Exit.OK, "holds the cluster's current level"),
-        ("6", Exit.OK, "holds the level at 6"),
+        ("7", Exit.CONFIG, "stop all nodes"),
+        ("8", Exit.OK, "holds the level at 8"),
         (str(LEVEL), Exit.OK, "no way back"),
         ("", Exit.CONFIG, "is empty"),
     ],
@@ -65,7 +74,7 @@ def test_one_node_never_advises_to_end_the_hold() -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_root_is_told_that_the_user_of_the_node_cannot_read_its_file(tmp_path: Path, capsys) -> None:
     os.chown(tmp_path, 65534, 65534)
-    (file := tmp_path / "hold-level").write_text("6\n")
+    (file := tmp_path / "hold-level").write_text("8\n")
     file.chmod(0o640)
     assert check(tmp_path) == Exit.CONFIG
     assert f"chmod 644 {file}" in capsys.readouterr().err

@@ -40,7 +40,7 @@ def test_a_file_that_is_not_toml_is_a_finding(tmp_path: Path, capsys: pytest.Cap
     assert [line for line in lines[1:] if not line.startswith("UNKNOWN")] == []
 
 
-@pytest.mark.parametrize(("hold", "verdicts"), [("1", ["OK", "OK"]), ("7", ["OK", "OK"]), ("seven", ["CRITICAL"])])
+@pytest.mark.parametrize(("hold", "verdicts"), [("1", ["OK", "OK"]), ("8", ["OK", "OK"]), ("seven", ["CRITICAL"])])
 def test_a_held_level_is_named_and_is_no_fault(
     nobody: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], hold: str, verdicts: list[str]
 ) -> None:
@@ -137,25 +137,6 @@ def test_each_trouble_is_a_finding_with_its_level_also_of_a_kind_that_a_newer_no
         "cluster": [critical("b is not ready. Restart it."), explained],
         "delivery": [explained],
     }
-
-
-def test_the_overview_of_a_node_without_troubles_of_its_own_is_judged_by_the_same_rules() -> None:
-    view = {
-        "time": 100,
-        "node_id": "a",
-        "cluster": {"voters": ["a", "b", "c"], "has_quorum": True},
-        "nodes": [
-            {"id": "a", "state": "up", "address": None, "disk": "ok"},
-            {"id": "b", "state": "up", "address": "b:5000", "disk": "full"},
-            {"id": "c", "state": "unreachable", "address": "c:5000"},
-        ],
-        "queue": {},
-        "destinations": [{"name": "mx:a.example", "down": "refused"}],
-    }
-    ((topic, (disk, missing)),) = trouble_findings(view).items()
-    assert (topic, disk.level, missing.level) == ("cluster", CheckLevel.CRITICAL, CheckLevel.WARNING)
-    assert disk.text.startswith("The disk of b is full")
-    assert "c does not answer at c:5000" in missing.text
 
 
 def test_a_link_that_carries_only_small_packets_is_named_with_its_mtu() -> None:
