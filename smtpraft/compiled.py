@@ -26,9 +26,7 @@ VARIABLES: Final = (_PURE_VARIABLE, _FAST_PATH_VARIABLE)
 
 PURE: Final[bool] = os.environ.get(_PURE_VARIABLE, "0") not in ("", "0")
 """True if no compiled module is to be used."""
-FAST_JOBS: Final[bool] = os.environ.get(_FAST_PATH_VARIABLE, "1") not in ("", "0")
-"""True if delivery may use fast jobs, a part of the fast path that also runs in pure Python."""
-FAST_PATH: Final[bool] = FAST_JOBS and not PURE
+FAST_PATH: Final[bool] = os.environ.get(_FAST_PATH_VARIABLE, "1") not in ("", "0") and not PURE
 """True if the fast path is enabled. Its extensions may still be missing from this build."""
 
 

@@ -3,10 +3,8 @@
 
 import os
 
-from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from libc.errno cimport errno
 from libc.stdio cimport rename
-from posix.uio cimport iovec, writev
 from posix.unistd cimport write
 
 cdef extern from "../cluster/base/_clock.h" nogil:
@@ -21,21 +19,6 @@ def write_before(int fd, bytes data not None, double deadline):
     with nogil:
         if passed_s() < deadline:
             count = write(fd, start, size)
-    return max(count, 0)
-
-
-def write_both_before(int fd, text, bytes data not None, double deadline):
-    """Like `write_before`, for `text` followed by `data`."""
-    cdef Py_buffer view
-    cdef iovec pieces[2]
-    cdef ssize_t count = 0
-    pieces[1].iov_base, pieces[1].iov_len = <char *>data, len(data)
-    PyObject_GetBuffer(text, &view, PyBUF_SIMPLE)
-    pieces[0].iov_base, pieces[0].iov_len = view.buf, view.len
-    with nogil:
-        if passed_s() < deadline:
-            count = writev(fd, pieces, 2)
-    PyBuffer_Release(&view)
     return max(count, 0)
 
 

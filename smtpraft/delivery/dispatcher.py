@@ -167,7 +167,7 @@ class Dispatcher:
             self._begin(queue, now)  # nearly always
             return
         for sender, word in queue.ready.streams():
-            self._waiting.add((sender, queue.route), queue, word, first=queue.has_reserved_slot)
+            self._waiting.add((sender, queue.route), queue, word, first=queue.couriers.has_reserved_slot)
         self.go_on()
 
     def go_on(self) -> None:
@@ -230,24 +230,24 @@ class Dispatcher:
             return
         if queue.awaiting_trial >= AWAITING_TRIAL_MAX or self.is_too_early(queue, now):
             return
-        queue.closes_idle = False
-        while due and queue.idle:
-            queue.idle.pop()()  # wake the most recently used one, so that the others can time out
+        queue.couriers.closes_idle = False
+        while due and queue.couriers.idle:
+            queue.couriers.idle.pop()()  # wake the most recently used one, so that the others can time out
             due -= 1
-        if due and queue.blocked is not None:
-            queue.blocked()
+        if due and queue.couriers.blocked is not None:
+            queue.couriers.blocked()
         if due:
             due = self._growth.couriers_wanted(queue, due)
-        while due and queue.slots < queue.slots_allowed(now):
+        while due and queue.couriers.running < queue.slots_allowed(now):
             streams = queue.ready.streams()
             sender_routes: list[SenderRoute] = [sender_route] if sender_route else []
             sender_routes += [(sender, queue.route) for sender, _ in streams]
-            if queue.transactions and queue.outage is None and not queue.slots:
+            if queue.transactions and queue.outage is None and not queue.couriers.running:
                 sender_routes.append((sender_routes[0][0], WORKING))
             sender_route_with_room = next(filter(queue.all_couriers.room, sender_routes), None)
             if sender_route_with_room is not None:
                 self._start_courier(queue, sender_route_with_room)
-            elif queue.slots or not self._start_by_displacing(queue, streams):
+            elif queue.couriers.running or not self._start_by_displacing(queue, streams):
                 self._crowd_out(queue, sender_routes, streams)
                 return
             due -= 1
@@ -278,8 +278,8 @@ class Dispatcher:
         self, queue: DestinationQueue, sender_route: SenderRoute, displaced: CourierTask | None = None
     ) -> CourierTask:
         """Start a courier. It counts against `sender_route` until it ends, even if it sends other senders' mail."""
-        queue.slots += 1
-        queue.has_reserved_slot = False
+        queue.couriers.running += 1
+        queue.couriers.has_reserved_slot = False
         queue.all_couriers.add(sender_route, 1)
         self._starts_left -= 1
         task = self._tasks.start(self._run_courier(queue, displaced), f"delivery {queue.destination}")
@@ -291,7 +291,7 @@ class Dispatcher:
         for sender_route in dict.fromkeys(sender_routes):
             for sender, word in streams:
                 if sender == sender_route[0]:
-                    self._crowded_out.add(sender_route, queue, word, first=queue.has_reserved_slot)
+                    self._crowded_out.add(sender_route, queue, word, first=queue.couriers.has_reserved_slot)
         if self._idle_timer is None:
             self._idle_timer = self._loop.call_later(CLOSE_IDLE_S, self._close_idle)
 
@@ -300,10 +300,14 @@ class Dispatcher:
         if not self._crowded_out:
             return
         self._idle_timer = self._loop.call_later(CLOSE_IDLE_S, self._close_idle)
-        idle = (queue for queue in self._sessions.values() if queue.idle and queue.destination.mx and not queue.ready)
+        idle = (
+            queue
+            for queue in self._sessions.values()
+            if queue.couriers.idle and queue.destination.mx and not queue.ready
+        )
         for queue in itertools.islice(idle, min(len(self._crowded_out), CLOSED_AT_ONCE)):
-            queue.closes_idle = True
-            queue.idle.pop()()
+            queue.couriers.closes_idle = True
+            queue.couriers.idle.pop()()
 
     async def _run_courier(self, queue: DestinationQueue, displaced: CourierTask | None) -> None:
         transport = queue.destination.transport
@@ -333,7 +337,7 @@ class Dispatcher:
                     del self._sessions[session]
                     self._displaceable.pop(session, None)
         finally:
-            queue.slots -= 1
+            queue.couriers.running -= 1
         self.kick(queue)  # a job may have become due while this courier was exiting
 
     def _on_courier_done(self, queue: DestinationQueue, sender_route: SenderRoute, task: CourierTask) -> None:

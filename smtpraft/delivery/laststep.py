@@ -48,11 +48,6 @@ def plain_write_before(fd: int, data: bytes, deadline: float) -> int:
         return 0
 
 
-def plain_write_both_before(fd: int, text: bytes | memoryview, data: bytes, deadline: float) -> int:
-    """Like `plain_write_before`, for `text` followed by `data`."""
-    return plain_write_before(fd, b"".join((text, data)), deadline)
-
-
 def plain_rename_before(old: str, new: str, deadline: float) -> bool:
     """Rename as `os.rename` does and return True; False if the deadline has passed."""
     if passed_s() >= deadline:
@@ -65,6 +60,5 @@ COMPILED: Final = compiled.load("smtpraft.delivery._laststep") is not None
 
 if TYPE_CHECKING or not COMPILED:
     write_before, rename_before = plain_write_before, plain_rename_before
-    write_both_before = plain_write_both_before
 else:
-    from smtpraft.delivery._laststep import rename_before, write_before, write_both_before  # noqa: F401
+    from smtpraft.delivery._laststep import rename_before, write_before  # noqa: F401

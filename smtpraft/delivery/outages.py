@@ -10,7 +10,8 @@ from typing import Final
 from smtpraft.delivery.couriers.work_source import WorkSource
 from smtpraft.delivery.judge.replies import not_tried_while_down
 from smtpraft.delivery.outcomes import Outbox
-from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.schedule.schedule import Schedule
 
 log = logging.getLogger("smtpraft.delivery.delivery")

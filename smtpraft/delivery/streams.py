@@ -24,8 +24,7 @@ from collections.abc import Callable, Collection
 from functools import lru_cache
 from typing import Final
 
-from smtpraft.runtime.cache import put_bounded
-from smtpraft.spool.types import Announced, MessageInfo
+from smtpraft.spool.types import MessageInfo
 
 Stream = tuple[str, str]
 """(sender, word)."""
@@ -56,19 +55,10 @@ class StreamWords:
     def __init__(self, is_trusted: Callable[[str], bool]) -> None:
         self._is_trusted = is_trusted
         self._first_word = lru_cache(CACHED_MAX)(_first_word)
-        self._is_login: dict[str, bool] = {}
 
     def of(self, info: MessageInfo) -> str:
         """Return the word of a message."""
         return self._first_word(info.sender) if info.auth or self._is_trusted(info.client_host) else NO_WORD
-
-    def of_fast(self, origin: Announced, client: str, envelope_sender: str) -> str:
-        """Like `of`, from the fields of a `FastMessage`. They do not say whether `client` is a login."""
-        is_login = self._is_login.get(client)
-        if is_login is None:
-            is_login = origin.info().auth != ""
-            put_bounded(self._is_login, client, is_login, CACHED_MAX)
-        return self._first_word(envelope_sender) if is_login or self._is_trusted(client) else NO_WORD
 
 
 class Holdings:

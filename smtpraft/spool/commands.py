@@ -615,11 +615,11 @@ def outcome_bytes(header: OutcomeHeader) -> int:
     return len(_encode_header(header)) + header.bounce_bytes
 
 
-def encode_outcomes(headers: Sequence[OutcomeHeader | msgspec.Raw], bounces: Sequence[bytes]) -> bytes:
+def encode_outcomes(headers: Sequence[OutcomeHeader], bounces: Sequence[bytes]) -> bytes:
     """Return an OUTCOMES command. `bounces` has the non-empty bounces, in the order of the outcomes."""
     kinds = set(map(type, headers))
     version = _COPIED_VERSION if CopiedOutcomeHeader in kinds else 0 if kinds <= {OutcomeHeader} else _FULL_VERSION
-    listed: list[Any] = list(headers)  # msgspec copies a `Raw` into its output
+    listed: list[Any] = list(headers)
     return _encode(OUTCOMES, OutcomesHeader(listed), bounces, version)
 
 

@@ -39,7 +39,6 @@ from smtpraft.spool.types import (
     QUARANTINE_STATUS,
     BodyPart,
     DsnRequest,
-    FastMessage,
     Forwarded,
     Loss,
     MessageInfo,
@@ -104,13 +103,6 @@ class QueuedMessage(msgspec.Struct, gc=False):
     """Stored with those two; see `change_custody`."""
     provenance: Provenance | None = None
     """Immutable, and stored with them too."""
-
-    def as_fast(self) -> FastMessage | None:
-        """See `Announced`. Only for a result of `accepted` without chunks."""
-        if self.forwarded is not None or not (self.dsn is None or self.dsn.is_quiet):
-            return None
-        addresses, client = [recipient.address for recipient in self.recipients], self.auth or self.client_host
-        return id_of_number(self.number), self.epoch, self.sender, addresses, client, self.body_offset, self.body_bytes
 
     def info(self) -> MessageInfo:
         """Return an immutable `MessageInfo` of the message's current state."""

@@ -131,11 +131,6 @@ class DsnRequest(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Return NOTIFY of a recipient; "" = not given."""
         return self.recipients[ordinal][0] if ordinal < len(self.recipients) else ""
 
-    @property
-    def is_quiet(self) -> bool:
-        """True if a delivery causes no notification."""
-        return not any("SUCCESS" in notify for notify, _ in self.recipients)
-
     def wants(self, ordinal: int, what: str) -> bool:
         """True if a recipient's NOTIFY includes `what`, or is absent (RFC 3461 §4.1)."""
         notify = self.notify(ordinal)
@@ -406,22 +401,11 @@ def is_full_page(messages: Sequence[MessageInfo], limit: int) -> bool:
     return len(messages) >= limit or sum(len(each.recipients) for each in messages) >= PAGE_RECIPIENTS
 
 
-FastMessage = tuple[MessageId, int, str, list[str], str, int, int]
-"""(id, log index, sender, recipients, the client's login or else its address, the body's offset and size)."""
-
-
 class Announced(Protocol):
     """A message of this node that is committed, and not applied yet."""
 
-    @property
-    def dsn(self) -> DsnRequest | None:
-        """The sender's DSN parameters."""
-
     def info(self) -> MessageInfo:
         """Return the message's metadata for delivery."""
-
-    def as_fast(self) -> FastMessage | None:
-        """Return what the first attempt needs. None if the message is forwarded, or has NOTIFY=SUCCESS."""
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):
@@ -516,10 +500,6 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     def notifications(self) -> bytes:
         """What it adds to the body of a command."""
         return self.bounce if self.copy is None else self.bounce + self.copy.content
-
-
-Reportable = Outcome | msgspec.Raw
-"""An outcome, or one that is encoded already: a `commands.FullOutcomeHeader` without a bounce."""
 
 
 class EndedMessage(msgspec.Struct, frozen=True, gc=False):

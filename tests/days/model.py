@@ -208,7 +208,7 @@ class _Cluster:
             else:
                 failures.append((recipient, node.deferrals.heard(destination, answer)))
         if taken:
-            node.records.delivered(destination, message.sender, taken, 0, lambda: message)
+            node.records.delivered(destination, message, taken, 0)
         if failures:
             for recipient, answer in node.deferrals.concluded(destination, message, failures, self.now_ms):
                 recipient.note(answer)

@@ -47,6 +47,7 @@ _ALSO_WITH_A_WORKER = {
     "test_forwarded",
     "test_long_texts",
     "test_mailbox_copies",
+    "test_new_messages",
     "test_outages",
     "test_ownership",
     "test_pipeline",

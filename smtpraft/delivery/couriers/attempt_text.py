@@ -9,7 +9,7 @@ from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.copies.keeper import SHORT_BYTES_MAX
 from smtpraft.delivery.couriers.pipeline import Attempt
 from smtpraft.delivery.couriers.work_source import WorkSource
-from smtpraft.delivery.schedule.destination import Job
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.smtp.sendas import HEADER_TOO_LONG
 from smtpraft.delivery.texts.stored import StoredText
 

@@ -33,10 +33,10 @@ class ConnectionGrowth:
 
     def couriers_wanted(self, queue: DestinationQueue, due: int) -> int:
         """Return how many couriers to start for `due` jobs that no idle courier takes."""
-        if not queue.destination.mx or not queue.connections or queue.slots <= queue.fallbacks:
+        if not queue.destination.mx or not queue.connections or queue.couriers.running <= queue.couriers.fallbacks:
             return due
         ready = queue.ready
-        overdue = min(due, max(0, queue.overdue_mark - ready.popped))
+        overdue = min(due, max(0, queue.couriers.overdue_mark - ready.popped))
         if overdue < due and queue not in self._timers:
             mark = ready.popped + len(ready)
             self._timers[queue] = asyncio.get_running_loop().call_later(WAIT_S, self._on_timer, queue, mark)
@@ -50,5 +50,5 @@ class ConnectionGrowth:
 
     def _on_timer(self, queue: DestinationQueue, mark: int) -> None:
         del self._timers[queue]
-        queue.overdue_mark = mark
+        queue.couriers.overdue_mark = mark
         self._kick(queue)

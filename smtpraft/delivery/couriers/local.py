@@ -20,7 +20,8 @@ from smtpraft.delivery.content.text import examined
 from smtpraft.delivery.couriers.work_source import INTERNAL_ERROR, Answered, WorkSource
 from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
-from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.spool.types import MessageNotFound
 
 log = logging.getLogger("smtpraft.delivery.workers")

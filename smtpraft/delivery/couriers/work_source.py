@@ -9,7 +9,6 @@ from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import (
     RecipientResult,
     RemoteHost,
-    Reply,
     deferred,
 )
 from smtpraft.delivery.content.text import SignAgain
@@ -17,7 +16,8 @@ from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.judge.deferrals import Deferrals
 from smtpraft.delivery.judge.records import RouteRecords
 from smtpraft.delivery.outcomes import DeliveryMetrics
-from smtpraft.delivery.schedule.destination import DestinationQueue, FailureEffect, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue, FailureEffect
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.smtp.ownroutes import LoopingRoutes
 from smtpraft.delivery.smtp.sendas import SenderRewriter
 from smtpraft.delivery.texts.stored import StoredTexts
@@ -54,8 +54,6 @@ class WorkSource(Protocol):
     """Returns a message's whole content, for which the caller holds room in `texts`. Raises MessageNotFound."""
     body_in_memory: Callable[[MessageInfo], list[bytes] | None]
     """Returns a message's content if it is a single block in memory, otherwise None."""
-    body_view: Callable[[int, int, int], memoryview | None]
-    """Returns a fast job's content without a copy, by log index, offset and size. None if it is not in memory."""
 
     def take(self, queue: DestinationQueue) -> Job | None:
         """Return a job to begin now, or None."""
@@ -82,9 +80,6 @@ class WorkSource(Protocol):
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None:
         """End an attempt, and report its result to the cluster."""
-
-    def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
-        """Like `conclude`, for a fast job with positive replies: one for all recipients, or one for each."""
 
     def report_deliveries(self, job: Job, answered: Answered, peer: RemoteHost) -> None:
         """Report the deliveries of an attempt that goes on, and remove them from `answered`."""

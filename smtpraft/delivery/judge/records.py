@@ -110,19 +110,9 @@ class RouteRecords:
         # A relay's vague statuses are an excuse too: Microsoft answers each unknown user with one.
         return is_forwarded or is_dead_domain or has_recipient_words(answer, is_relay=False)
 
-    def delivered(
-        self,
-        destination: Destination,
-        sender: str,
-        addresses: Sequence[str],
-        seconds: float,
-        message: Callable[[], MessageInfo],
-    ) -> None:
-        """Record the deliveries of an attempt that took `seconds`.
-
-        `message` returns the `MessageInfo`. That is costly for a fast job, so it is called only when needed.
-        """
-        if not sender:
+    def delivered(self, destination: Destination, info: MessageInfo, addresses: Sequence[str], seconds: float) -> None:
+        """Record the deliveries of an attempt that took `seconds`."""
+        if not info.sender:
             return
         record = self.of(destination)
         now_ms = self.last_deliveries[record.key] = self.now_ms()
@@ -131,10 +121,10 @@ class RouteRecords:
         record.harm.delivered_by_hour[now_ms // HOUR_MS] += len(addresses)
         if destination.mx and destination.host not in record.reached:
             put_bounded(record.reached, destination.host, None, REACHED_MAX)
-        if record.spent_returns and self.is_own(message()):
+        if record.spent_returns and self.is_own(info):
             record.spent_returns.clear()
         if record.refused_senders:
-            record.refused_senders.pop(self.sender_of(message()), None)
+            record.refused_senders.pop(self.sender_of(info), None)
             record.takes_other_senders = True
 
     def failed(self, destination: Destination, info: MessageInfo, answered: Answers, began_ms: int) -> None:

@@ -47,7 +47,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from smtpraft.delivery.schedule.backlog import Backlog
-from smtpraft.delivery.schedule.destination import IN_PROGRESS, DestinationQueue, Item, Job, JobState
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import IN_PROGRESS, Item, Job, JobState
 from smtpraft.delivery.schedule.memory import LoadedMessages
 from smtpraft.delivery.schedule.refills import UNCONNECTED_READY_MAX, RefillRequests
 from smtpraft.delivery.streams import CANDIDATES_MAX, Stream
@@ -200,6 +201,7 @@ class Capacity:
         weight_max = 1
         kept: list[Job] = []
         for job in queue.ready.newest(len(queue.ready) - length):
+            assert isinstance(job, Job)
             if job.state is not JobState.READY:
                 continue
             item = job.item

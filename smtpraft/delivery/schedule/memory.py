@@ -7,7 +7,8 @@ from typing import Final
 
 from smtpraft.delivery.fairness import DynamicThreshold
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
-from smtpraft.delivery.schedule.destination import DestinationQueue, Item, Job, JobState
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import Item, Job, JobState
 from smtpraft.delivery.schedule.waiting import WaitingJobs
 from smtpraft.delivery.streams import Holdings
 from smtpraft.spool.types import MessageId, MessageInfo, Recipient
@@ -40,16 +41,14 @@ class LoadedMessages:
         """
         self.items: dict[MessageId, Item] = {}
         """In the order in which they were loaded."""
-        self.fast: dict[MessageId, list[Job]] = {}
-        """The messages that have fast jobs. None of them is in `items`."""
         self.queues: dict[Destination, DestinationQueue] = {}
         self.waiting = WaitingJobs()
         self.threshold = DynamicThreshold(3 * loaded_max)
         self.holdings = Holdings()
-        """The weight of each stream. Fast jobs are counted only on `mx:` routes, to save CPU for relayed mail."""
+        """The weight of each stream."""
 
     def __len__(self) -> int:
-        return len(self.items) + len(self.fast)
+        return len(self.items)
 
     @property
     def loaded(self) -> int:

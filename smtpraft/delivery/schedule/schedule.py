@@ -20,9 +20,6 @@ that result. So a slow report never causes a duplicate.
 Invariant: after a change of routes, a message is regrouped only while none of its jobs is in progress, and no attempt
 begins before that. So a recipient is never in an attempt at its old destination and in one at its new destination.
 
-Invariant: a fast job, which is a job without an `Item` (`fast_jobs`), is expanded into an ordinary job before anything
-but its delivery changes its message or its route. The jobs of one message are expanded together.
-
 Invariant: no attempt begins for a message in `leaving`. So moving a message to another node causes no duplicate.
 
 No step takes longer with more destinations, except an eviction, which runs once in hundreds of messages.
@@ -37,24 +34,22 @@ from typing import Final
 from msgspec.structs import replace
 
 from smtpraft.delivery.fairness import sender_of
-from smtpraft.delivery.routes import Destination, RouteKind, Routes
+from smtpraft.delivery.routes import Destination, Routes
 from smtpraft.delivery.schedule.backlog import Backlog, ByNumber, Search
 from smtpraft.delivery.schedule.capacity import Capacity
-from smtpraft.delivery.schedule.destination import IN_PROGRESS, DestinationQueue, Item, Job, JobState
-from smtpraft.delivery.schedule.fast_jobs import FAST_RECIPIENTS, FastJobs
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import IN_PROGRESS, Item, Job, JobState
 from smtpraft.delivery.schedule.memory import LoadedMessages, drop_job, weight_of
 from smtpraft.delivery.schedule.paging import Paging, ReadInProgress
 from smtpraft.delivery.schedule.refills import RefillRequests
 from smtpraft.delivery.streams import StreamWords
 from smtpraft.spool.types import (
-    Announced,
     Changes,
     MessageId,
     MessageInfo,
     Outcome,
     Recipient,
     RecipientState,
-    Reportable,
 )
 from smtpraft.types import NodeId
 
@@ -73,9 +68,6 @@ _BUSY: Final = JobState.BUSY
 _REPORTED: Final = JobState.REPORTED
 _COMMITTED: Final = JobState.COMMITTED
 _AWAITING_RELOAD: Final = JobState.AWAITING_RELOAD
-_DISCARD: Final = RouteKind.DISCARD
-_SMTP: Final = RouteKind.SMTP
-_LMTP: Final = RouteKind.LMTP
 
 
 class Schedule:
@@ -104,8 +96,6 @@ class Schedule:
         self._to_regroup: deque[Item] = deque()
         self._memory = memory = LoadedMessages(node, routes, loaded_max, make_queue)
         self._items = memory.items
-        self._fast = memory.fast
-        self._fast_jobs = FastJobs(memory, self._words)
         self.backlog = Backlog()
         """The owned messages that are not in memory."""
         self._refills = RefillRequests(self.backlog, loaded_max)
@@ -177,13 +167,6 @@ class Schedule:
 
     def load(self, info: MessageInfo, now_ms: int, *, is_refill: bool = False) -> None:
         """Load a message or update its state. If it does not fit, it stays on disk: see `Capacity.admit`."""
-        jobs = self._fast.get(info.id)
-        if jobs is not None:
-            if _is_as_committed(info, jobs[0]):
-                for job in jobs:
-                    job.accepted_ms = info.accepted_ms
-                return
-            self._fast_jobs.expand(info.id)
         item = self._items.get(info.id)
         if item is None:
             if info.owner == self._node and not info.held and self.ended.get(info.id) != info.epoch:
@@ -210,7 +193,6 @@ class Schedule:
 
     def _take_in(self, info: MessageInfo, now_ms: int, is_refill: bool) -> None:
         """Add a message that is not in memory, if there is room."""
-        assert info.id not in self._fast, "the jobs of a message are all fast, or all ordinary"
         recipients = info.open_recipients
         if not recipients:
             return
@@ -278,46 +260,10 @@ class Schedule:
         job.queue.ready.append(job)
         self.woken[job.queue] = None
 
-    def load_fast(self, messages: list[Announced], now_ms: int) -> int:
-        """Like `load_committed`, with fast jobs where possible. Return how many of the first messages are loaded.
-
-        It stops when memory is half full, and at mail for `discard:`, which needs no job at all.
-        """
-        if self._memory.routes.has_gaps:
-            return 0
-        goes_by_sender = self._memory.routes.goes_by_sender
-        by_domain: dict[str, DestinationQueue] = {}
-        for count, origin in enumerate(messages):
-            fast = origin.as_fast()
-            if fast is None:
-                self.load_committed((origin.info(),), now_ms)
-                continue
-            message, _, sender, addresses, _, _, _ = fast
-            if len(addresses) > FAST_RECIPIENTS or message in self._items or message in self._fast:
-                self.load_committed((origin.info(),), now_ms)
-                continue
-            if (self._memory.threshold.used + len(addresses)) * 2 > self._memory.loaded_max:
-                return count
-            if goes_by_sender:
-                by_domain.clear()
-            groups = self._fast_jobs.group(sender, addresses, by_domain)
-            kinds = [queue.destination.transport for queue in groups]
-            if _DISCARD in kinds:
-                return count
-            if kinds.count(_SMTP) + kinds.count(_LMTP) == len(kinds):
-                for job in self._fast_jobs.add(origin, fast, groups, now_ms):
-                    self._make_ready(job)
-                if self.read.changed is not None:
-                    self.read.changed.add(message)
-            else:
-                self.load_committed((origin.info(),), now_ms)
-        return len(messages)
-
     # --- A change of routes
 
     def reroute(self, routes: Routes, now_ms: int) -> None:
         """Begin attempts only by `routes` from now on. Then call `regroup_some` until it returns False."""
-        self._fast_jobs.expand_all()
         self._memory.routes = routes
         self._memory.routing += 1
         self._to_regroup = deque(self._items.values())
@@ -393,14 +339,9 @@ class Schedule:
         moves_left = REGROUP_AT_ONCE
         while ready and found is None and moves_left > 0:
             job = ready.popleft()
+            assert isinstance(job, Job)
             if job.state is not _READY:
                 continue
-            if job.is_fast:
-                assert not job.has_ended, "any change of its message expands a fast job"
-                assert job.id not in self.leaving
-                job.state = _BUSY
-                found = job
-                break
             job.recipients = job.due(now_ms, ATTEMPT_RECIPIENTS_MAX)
             if job.item.is_stale or job.item.info.id in self.leaving:
                 job.state = _IDLE  # until the message has been read again, or `end_leaving`
@@ -425,8 +366,6 @@ class Schedule:
 
     def put_back(self, job: Job, now_ms: int, *, first: bool = False) -> None:
         """Take back a job whose attempt has no result; with `first`, at the front of its queue."""
-        if job.is_fast:
-            self._fast_jobs.expand(job.id)
         assert job.state is _BUSY
         assert not job.reported, "see `end_after_parts`"
         job.recipients = ()
@@ -472,14 +411,12 @@ class Schedule:
         item.is_stale = True
         self._revoke(item.info.id)
 
-    def reported(self, job: Job, outcome: Reportable) -> None:
+    def reported(self, job: Job, outcome: Outcome) -> None:
         """Record that the job's attempt has ended and `outcome` is being reported."""
         assert job.state is _BUSY
         job.state = _REPORTED
-        if not job.is_fast:
-            assert isinstance(outcome, Outcome)
-            job.recipients = ()
-            job.reported = {result.ordinal: result.attempt for result in outcome.results}
+        job.recipients = ()
+        job.reported = {result.ordinal: result.attempt for result in outcome.results}
         job.outcome = outcome
 
     def reported_part(self, job: Job, outcome: Outcome) -> None:
@@ -504,10 +441,9 @@ class Schedule:
             self._arrange(job.item, now_ms)  # the message may show it already
         return False
 
-    def answered(self, job: Job | None, outcome: Reportable, counted: bool) -> bool:
+    def answered(self, job: Job | None, outcome: Outcome, counted: bool) -> bool:
         """Record the cluster's answer to a report. Return whether the message must be read again (`end_reload`)."""
         if job is None:  # discarded at commit
-            assert isinstance(outcome, Outcome)
             if self.read.changed is not None:
                 self.read.changed.add(outcome.message)
             del self.ended[outcome.message]
@@ -516,7 +452,7 @@ class Schedule:
         job.outcome = None
         if job.state is not _REPORTED:
             return False
-        if job.has_ended if job.is_fast else job.item.gone:
+        if job.item.gone:
             self._release(job)
             return False
         if counted:
@@ -536,7 +472,7 @@ class Schedule:
         """Return the newest known state of a message, or None while an attempt is running or is not applied."""
         item = self._items.get(info.id)
         if item is None:
-            return None if info.id in self._fast else info
+            return info
         for job in item.jobs.values():
             if job.state in IN_PROGRESS:
                 return None
@@ -558,7 +494,6 @@ class Schedule:
 
     def forget_all(self, now_ms: int) -> None:
         """Drop everything, because any message may have changed. Running attempts cannot end until `end_reload`."""
-        self._fast_jobs.expand_all()
         for item in list(self._items.values()):
             for job in list(item.jobs.values()):
                 if job.state not in IN_PROGRESS:
@@ -578,13 +513,9 @@ class Schedule:
     @property
     def unrecorded(self) -> list[MessageId]:
         """The messages with a running attempt, or with a result that the cluster has not accepted yet."""
-        fast = [message for message, jobs in self._fast.items() if _has_unrecorded(jobs)]
-        return fast + [message for message, item in self._items.items() if _has_unrecorded(item.jobs.values())]
+        return [message for message, item in self._items.items() if _has_unrecorded(item.jobs.values())]
 
     def _remove(self, message: MessageId) -> None:
-        jobs = self._fast.get(message)
-        if jobs is not None:
-            self._fast_jobs.end(message, jobs)
         item = self._items.get(message)
         if item is None:
             return
@@ -600,9 +531,6 @@ class Schedule:
 
     def _release(self, job: Job) -> None:
         """Drop a job whose item was kept only for its attempt."""
-        if job.is_fast:
-            self._fast_jobs.release(job)
-            return
         drop_job(job)
         if not job.item.jobs:
             self._memory.drop(job.item)
@@ -657,12 +585,6 @@ def _sharing_recipients(info: MessageInfo, before: MessageInfo) -> MessageInfo:
     """
     pairs = zip(info.recipients, before.recipients, strict=True)
     return replace(info, recipients=tuple([old if old is new or old == new else new for new, old in pairs]))
-
-
-def _is_as_committed(info: MessageInfo, job: Job) -> bool:
-    """True if nothing has happened to the message of a fast job since its commit."""
-    changes = [recipient.attempts or recipient.state.final for recipient in info.recipients]
-    return info.epoch == job.epoch and not (info.held or job.has_ended or any(changes))
 
 
 def _has_unrecorded(jobs: Iterable[Job]) -> bool:

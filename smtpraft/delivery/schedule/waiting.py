@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Iterator
 from typing import Final
 
-from smtpraft.delivery.schedule.destination import Job, JobState
+from smtpraft.delivery.schedule.job import Job, JobState
 
 STALE_MAX: Final = 1000  # entries beyond two for each recipient in memory; a flush makes all entries stale
 PROMOTE_AT_ONCE: Final = 500  # so that a newsletter's retry does not delay a heartbeat

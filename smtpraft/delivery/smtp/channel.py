@@ -136,27 +136,22 @@ class ServerChannel:
         if self._layer is not None:
             self._layer.unseal()
 
-    def write_dot(self, data: bytes, may_complete: Callable[[], bool], text: bytes | memoryview = b"") -> int | None:
+    def write_dot(self, data: bytes, may_complete: Callable[[], bool]) -> int | None:
         """Check the lease, and write `data`, which holds a final dot, to the kernel. Every final dot is sent here.
 
         `data` is the result of `sealed`. Return None if `may_complete` returns False, otherwise the number of bytes
         written: 0 if the socket buffer is full, or if this process was paused after the check (`laststep`). Nothing is
         buffered in the transport, unless it has no descriptor; then it gets all of `data` if its buffer is empty.
-
-        Without TLS, `text` may be given. It goes before `data` in the same write, and is counted too.
         """
         assert self._socket is not None
         deadline = laststep.deadline()
         if not may_complete():
             return None
         self.awaits_results = True
-        if self._fd >= 0 and not text:
+        if self._fd >= 0:
             return laststep.write(self._socket, self._fd, data, deadline)
         if self._socket.is_closing() or self._socket.get_write_buffer_size():
             return 0
-        if self._fd >= 0:
-            return laststep.write_both_before(self._fd, text, data, deadline)
-        data = b"".join((text, data))
         self._socket.write(data)
         return len(data)
 

@@ -21,7 +21,7 @@ from smtpraft.delivery.content.lines import PiecewiseSurvey
 from smtpraft.delivery.content.text import PIECE_BYTES, Form, LongText, MailText
 from smtpraft.delivery.fairness import SenderRoute, sender_of
 from smtpraft.delivery.pieces import pieces_of
-from smtpraft.delivery.schedule.destination import Job
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.schedule.large_mail import LARGE_BYTES
 from smtpraft.delivery.texts.files import KeptText, TextFiles
 from smtpraft.delivery.texts.memory import WHOLE_BYTES_MAX, MemoryLimit

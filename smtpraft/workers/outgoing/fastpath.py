@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.attempt import NO_HOST, RemoteHost, Reply
+from smtpraft.delivery.attempt import NO_HOST, RemoteHost
 from smtpraft.delivery.couriers.pipeline import PATIENCE_S, Pipeline
 from smtpraft.delivery.couriers.work_source import Answered
 from smtpraft.delivery.routes import NO_ROUTE
-from smtpraft.delivery.schedule.destination import DestinationQueue, Item, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import Item, Job
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.sendas import SenderRewriter
 from smtpraft.spool.types import MessageInfo
@@ -51,7 +52,6 @@ class OfferedJobs:
         self.draining = True  # so `Pipeline` returns when it has no job: the node keeps idle connections
         self.taken_ahead = 0
         self.body_in_memory: Callable[[MessageInfo], list[bytes] | None] = lambda info: contents.get(info.id)
-        self.body_view: Callable[[int, int, int], memoryview | None] = lambda index, offset, size_bytes: None
 
     def add(self, offer: calls.Offer, content: list[bytes]) -> bool:
         """Add a job for `run`. Return False if the node has taken it back, because the fast path has stopped."""
@@ -116,9 +116,6 @@ class OfferedJobs:
         is_open = not (connection.is_broken or connection.is_spent)
         state = calls.ConnectionFacts(is_open, connection.allows_fast_path, connection.messages)
         self._tell(calls.Delivered(self._session, self._forget(job), answers, seconds, state))
-
-    def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
-        raise AssertionError("a worker has no fast jobs")
 
     def session_worked(self, queue: DestinationQueue) -> None:
         """Do nothing: the node infers it from `Delivered`."""

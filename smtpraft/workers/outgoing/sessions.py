@@ -20,7 +20,8 @@ from smtpraft.delivery.couriers.attempt_text import AttemptText
 from smtpraft.delivery.couriers.pipeline import Attempt, is_simple, is_slice_over
 from smtpraft.delivery.couriers.smtp import SmtpCourier
 from smtpraft.delivery.couriers.work_source import Answered, WorkSource
-from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.smtp.client import SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.runtime.frames import FrameError

@@ -1,9 +1,8 @@
-"""A fast job as the first message of a connection: the same bytes and results as an ordinary job on the slow path."""
+"""The first message of a connection: a text in memory has the same bytes and results as one that must be read."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 import pytest
 
 from smtpraft.config import RouteSettings
+from smtpraft.delivery.delivery import Delivery
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import DeliveryRig, tried
 from tests.rig.parts.fake_queue import CONTENT, OTHER, FakeQueue
@@ -23,32 +23,29 @@ either_protocol = pytest.mark.parametrize("lmtp", [False, True], ids=["SMTP", "L
 
 
 @asynccontextmanager
-async def deliver(rig: DeliveryRig, sinks: Sequence[Sink], **settings: Any) -> AsyncIterator[None]:
-    """Deliver to the first of `sinks` that works. One message is discarded before: a node's first is never plain."""
-    async with rig.deliver(("void.test", "discard:"), RouteSettings("*", [sink.url for sink in sinks]), **settings):
-        rig.queue.commit([["a@void.test"]])
-        await rig.queue.wait_empty()
-        rig.queue.outcomes.clear()
-        yield
+async def deliver(rig: DeliveryRig, sinks: Sequence[Sink], **settings: Any) -> AsyncIterator[Delivery]:
+    """Deliver to the first of `sinks` that works."""
+    async with rig.deliver(RouteSettings("*", [sink.url for sink in sinks]), **settings) as delivery:
+        yield delivery
 
 
 async def assert_same_attempt(rig: DeliveryRig, *sinks: Sink, content: bytes = CONTENT) -> None:
-    """Compare the first attempts of an ordinary job and of a plain one."""
+    """Compare the first attempts with a text that must be read, and with one in memory."""
     seen = []
     async with AsyncExitStack() as stack:
         for sink in sinks:
             await stack.enter_async_context(sink)
-        for is_fast in (False, True):
+        for in_memory in (False, True):
             rig.queue = FakeQueue()
+            rig.queue.in_memory = in_memory
             async with deliver(rig, sinks, retry_s=[3600], command_timeout_s=2.0):
-                await tried(rig, rig.queue.commit([BOTH], content)[0] if is_fast else rig.queue.accept(BOTH, content))
+                await tried(rig, rig.queue.commit([BOTH], content)[0])
                 await asyncio.sleep(3)  # until the idle connection is closed
             results = rig.queue.outcomes[0].results
             seen.append((results, [[bytes(session.got) for session in sink.sessions] for sink in sinks]))
             for sink in sinks:
                 sink.sessions.clear()
-    ordinary, plain = seen
-    assert plain == ordinary
+    assert seen[1] == seen[0]
 
 
 @either_protocol
@@ -88,14 +85,14 @@ async def test_a_text_is_sent_the_same(rig: DeliveryRig, lmtp: bool, extensions:
 
 
 @pytest.mark.parametrize("kind", ["SMTP", "TLS", "LMTP"])
-async def test_first_messages_stay_plain(rig: DeliveryRig, kind: str) -> None:
+async def test_first_messages_take_the_pipeline(rig: DeliveryRig, kind: str) -> None:
     sink = Sink(lmtp=kind == "LMTP", tls=context(Authority().issue("mx.example.org")) if kind == "TLS" else None)
-    async with sink, deliver(rig, [sink], connections_per_route=1, messages_per_connection=1):
+    async with sink, deliver(rig, [sink], connections_per_route=1, messages_per_connection=1) as delivery:
         rig.queue.commit([BOTH] * 3)
         await rig.queue.wait_empty()
     arrived = [(each.session, address) for each in sink.received for address in each.recipients]
     assert arrived == [(number, address) for number in range(3) for address in BOTH]
-    assert rig.queue.encoded == 3
+    assert delivery.metrics.outside_lane == 0
 
 
 async def test_the_reply_to_the_next_envelope_cannot_pass_for_a_receipt(rig: DeliveryRig) -> None:
@@ -121,17 +118,3 @@ async def test_nothing_more_is_sent_after_a_loss(rig: DeliveryRig, stage: str, u
         await sink.wait(lambda: bool(sink.sessions) and not sink.open_sessions)
     assert unsent not in sink.sessions[0].got
     assert not rig.queue.outcomes
-
-
-@pytest.mark.parametrize("stage", ["connect", "dot"])
-async def test_a_silent_server_keeps_no_large_block_in_memory(
-    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, stage: str
-) -> None:
-    block = CONTENT + bytes(1024 * 1024)
-    monkeypatch.setattr(rig.queue, "body_view", lambda *_: memoryview(block)[: len(CONTENT)])
-    async with Sink(lambda what, said: HANG if what == stage else OK) as sink, deliver(rig, [sink]):
-        before = sys.getrefcount(block)
-        rig.queue.commit([BOTH])
-        await asyncio.sleep(20)
-        after = sys.getrefcount(block)
-    assert after == before

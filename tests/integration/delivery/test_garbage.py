@@ -62,7 +62,7 @@ async def attempt_two(rig: DeliveryRig, delivery: Delivery) -> None:
     """Return when an attempt has a result, and all connections are closed. A second message takes the fast path."""
     first, _ = [rig.queue.accept([A]) for _ in range(2)]
     await rig.queue.wait(lambda: first.id in rig.queue.ended or rig.queue.infos[first.id].recipients[0].attempts)
-    await until(lambda: not any(queue.slots for queue in delivery.destinations))
+    await until(lambda: not any(queue.couriers.running for queue in delivery.destinations))
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])

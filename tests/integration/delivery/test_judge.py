@@ -204,7 +204,7 @@ async def test_one_refused_message_for_many_people_is_returned_at_once_and_no_tr
         assert await level(office) == "ok"
 
 
-async def test_one_address_counts_once_and_fast_jobs_count_as_deliveries(rig, tmp_path):
+async def test_one_address_counts_once_and_new_messages_count_as_deliveries(rig, tmp_path):
     async with office_of(rig, tmp_path, "plain") as office:
         office.refuse = for_dead("451 4.3.0 Not now")
         for number in range(20):

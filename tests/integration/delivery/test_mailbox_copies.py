@@ -99,12 +99,10 @@ async def test_a_copy_has_the_whole_text_and_the_exact_addresses(
 
 
 @pytest.mark.parametrize("in_memory", [True, False], ids=["in memory", "evicted"])
-async def test_fast_jobs_have_copies(
-    rig: DeliveryRig, path: Path, monkeypatch: pytest.MonkeyPatch, in_memory: bool
-) -> None:
+async def test_pipelined_messages_have_copies(rig: DeliveryRig, path: Path, in_memory: bool) -> None:
     def evict(stage: str, said: str) -> str:
         if stage == "dot" and not in_memory:
-            monkeypatch.setattr(rig.queue, "body_view", lambda *_: None)
+            rig.queue.in_memory = False
         return OK
 
     async with (
@@ -113,10 +111,9 @@ async def test_fast_jobs_have_copies(
         rig.deliver(("*", sink.url), **KEEP),
     ):
         rig.queue.commit_s = 0.2
-        for count in (1, 5):  # a node's first message gets no fast job
+        for count in (1, 5):
             rig.queue.commit([[f"u{number}@example.org", "all@example.org"] for number in range(count)])
             await rig.queue.wait_empty()
-    assert rig.queue.encoded == (0 if rig.has_worker else 5)
     assert sorted(each[1:] for each in copied(path)) == sorted(
         (address, CONTENT) for mail in sink.received for address in mail.recipients
     )

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import DeliverySettings, RouteSettings
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import new_delivery
@@ -31,7 +30,6 @@ async def delivering(queue: FakeQueue, sink: Sink, directory: Path, **settings: 
         node=FakeNode(),
         hostname="us.example.net",
         data_dir=str(directory),
-        level=lambda: LEVEL,
         rng=random.Random(7),
     )
     await delivery.start()

@@ -171,17 +171,11 @@ async def test_mail_for_many_domains_leaves_by_a_peer(
 
 
 @pytest.mark.parametrize("has_worker", [False, True])
-@pytest.mark.parametrize("is_fast", [False, True])
-async def test_a_session_that_awaits_the_reply_to_its_dot_is_not_ended(
-    three: Three, is_fast: bool, has_worker: bool
-) -> None:
+async def test_a_session_that_awaits_the_reply_to_its_dot_is_not_ended(three: Three, has_worker: bool) -> None:
     """The server takes long over a message, and refuses a second connection from the same address."""
     three.rigs[ME].has_worker = has_worker
     async with Sink(delay_s={"dot": 2 * CUT_S}) as sink, three.deliver(("*", sink.url)):
-        if is_fast:
-            three.first.commit([["first@example.org"]])
-        else:
-            three.first.accept(["first@example.org"])
+        three.first.accept(["first@example.org"])
         await asyncio.sleep(1)
         three.fault = only(ME)
         three.first.accept([A])

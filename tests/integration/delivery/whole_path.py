@@ -97,8 +97,7 @@ async def whole_path(folder: Path, config: Config) -> AsyncIterator[WholePath]:
         data_dir=str(folder),
         rng=random.Random(1),
         local_domains=smtp.local_domains,
-        level=level,
-        find_recipients=NoticeRecipients(recipients, book, level=level).find,
+        find_recipients=NoticeRecipients(recipients, book).find,
         discarding_rule=rules.discarding_rule,
         on_store_refusal=book.recheck,
     )

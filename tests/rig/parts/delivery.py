@@ -52,7 +52,6 @@ def new_delivery(
     defaults = {
         **dict.fromkeys(("peers", "flush", "signer", "copies", "network", "on_failure")),
         "lease_s": DEFAULT_LEASE_S,
-        "level": lambda: 1,
         "grace_left_s": lambda lifetime_s: 0.0,
         "routes": routes_of(settings, data_dir, local_domains),
         "destinations": DestinationServices(
@@ -74,6 +73,7 @@ class DeliveryRig:
     def __init__(self, tmp_path: Path) -> None:
         self.sandbox: Sandbox | None = None
         self.level = LEVEL
+        """For `copies`."""
         self.find_recipients: FindRecipients | None = None
         self.signer: QueueSigner | None = None
         self.peers: Peers | None = None
@@ -107,7 +107,6 @@ class DeliveryRig:
             loaded_max=loaded_max,
             lease_s=self.lease_s,
             sandbox=self.sandbox or InProcess(),
-            level=lambda: self.level,
             find_recipients=self.find_recipients,
             signer=self.signer,
             network=network,

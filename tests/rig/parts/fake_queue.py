@@ -9,14 +9,11 @@ from typing import Any
 
 import msgspec
 
-from smtpraft.spool import commands
 from smtpraft.spool.types import (
     TIME_MAX_MS,
-    Announced,
     BodyPart,
     Changes,
     DsnRequest,
-    FastMessage,
     Forwarded,
     MessageId,
     MessageInfo,
@@ -24,8 +21,6 @@ from smtpraft.spool.types import (
     Outcome,
     Recipient,
     RecipientState,
-    Reportable,
-    Result,
     id_of_number,
     message_id,
     number_of,
@@ -64,35 +59,6 @@ class FakeNode:
         return self.contact
 
 
-class Committed:
-    """An `Announced` message."""
-
-    def __init__(self, info: MessageInfo) -> None:
-        self._info = info
-        self.dsn = info.dsn
-
-    def info(self) -> MessageInfo:
-        return self._info
-
-    def as_fast(self) -> FastMessage | None:
-        info = self._info
-        if info.dsn is not None and not info.dsn.is_quiet:
-            return None
-        addresses = [recipient.address for recipient in info.recipients]
-        return info.id, info.epoch, info.sender, addresses, info.client_host, 0, info.size_bytes
-
-
-def _decoded(encoded: msgspec.Raw) -> Outcome:
-    header = msgspec.msgpack.decode(encoded, type=commands.FullOutcomeHeader)
-    results = tuple(
-        Result(x.ordinal, x.attempt, commands.STATES[x.state], x.delay_ms, x.status, x.reply, x.server, x.tls)
-        for x in header.results
-    )
-    outcome = Outcome(id_of_number(header.number), header.epoch, results)
-    assert msgspec.msgpack.encode(commands.outcome_header(outcome, names_servers=True)) == bytes(encoded)
-    return outcome
-
-
 class FakeQueue:
     """What `Delivery` sees of `SpoolClient`. `offset_ms` moves its time, `jumped_ms` of which never passed."""
 
@@ -115,9 +81,6 @@ class FakeQueue:
         self.found = 0
         self._callbacks: list[Callable[[Changes], None]] = []
         self._committed_callbacks: list[Callable[[Sequence[MessageInfo]], None]] = []
-        self._take_fast: Callable[[list[Announced], int], int] = lambda messages, now_ms: 0
-        self.encoded = 0
-        """The number of outcomes that came from fast jobs."""
         self._index = 0
         self._changed = asyncio.Event()
         self._started_s: float | None = None
@@ -147,15 +110,7 @@ class FakeQueue:
         """Subscribe to the messages given to `commit`, which are announced before they are applied."""
         self._committed_callbacks.append(callback)
 
-    def offer_fast(self, take: Callable[[list[Announced], int], int]) -> None:
-        self._take_fast = take
-
-    def body_view(self, index: int, offset: int, size_bytes: int) -> memoryview | None:
-        return memoryview(self.bodies[message_id(index)][0]) if self.in_memory else None
-
-    async def report(
-        self, outcomes: Sequence[Reportable], committed: Callable[[int], object] | None = None
-    ) -> list[bool]:
+    async def report(self, outcomes: Sequence[Outcome], committed: Callable[[int], object] | None = None) -> list[bool]:
         self.reports += 1
         await asyncio.sleep(self.commit_s)
         if committed is not None:
@@ -281,9 +236,8 @@ class FakeQueue:
     ) -> list[MessageInfo]:
         """Queue messages whose commands are committed, and not applied yet as far as `Changes` tell."""
         infos = [self.accept(each, content, silent=True, **envelope) for each in recipients]
-        others = infos[self._take_fast([Committed(info) for info in infos], self.now_ms()) :]
-        for callback in self._committed_callbacks if others else ():
-            callback(others)
+        for callback in self._committed_callbacks:
+            callback(infos)
         return infos
 
     def move(self, info: MessageInfo, owner: NodeId) -> MessageInfo:
@@ -334,11 +288,8 @@ class FakeQueue:
         """Return when no message of this node is left."""
         await self.wait(lambda: not any(info.owner == ME for info in self.infos.values()), timeout_s)
 
-    def _apply(self, outcome: Reportable) -> bool:
+    def _apply(self, outcome: Outcome) -> bool:
         """By the rules of `Outcome`: all or nothing, current epoch, recipients open, attempts unrecorded."""
-        if not isinstance(outcome, Outcome):
-            self.encoded += 1
-            outcome = _decoded(outcome)
         self.outcomes.append(outcome)
         info = self.infos.get(outcome.message)
         if info is None or info.epoch != outcome.epoch or info.owner != ME:

@@ -239,10 +239,6 @@ class Single:
             raise Compacted(first)
         return [(item.index, memoryview(item.data)) for item in items if isinstance(item, Command)]
 
-    def view_in_memory(self, index: int, start: int, stop: int) -> memoryview | None:
-        piece = self.entry_in_memory(index, start, stop)
-        return None if piece is None else memoryview(piece)
-
     def entry_in_memory(self, index: int, start: int, stop: int) -> bytes | None:
         return None if index < self.first_index else self.bench.journal.read_entry(index)[start:stop]
 

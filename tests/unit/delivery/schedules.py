@@ -11,7 +11,8 @@ from smtpraft.config import RouteSettings
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.schedule import paging
 from smtpraft.delivery.schedule.backlog import ById, ByNumber, ByTime, Search
-from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.spool import types as spool
 from smtpraft.spool.types import (

@@ -21,7 +21,6 @@ def calls(request):
         return pytest.importorskip("smtpraft.delivery._laststep")
     return SimpleNamespace(
         write_before=laststep.plain_write_before,
-        write_both_before=laststep.plain_write_both_before,
         rename_before=laststep.plain_rename_before,
     )
 
@@ -32,17 +31,6 @@ def test_a_write_is_made_before_the_deadline_only(calls) -> None:
         assert calls.write_before(ours.fileno(), b"late", passed_s()) == 0
         assert calls.write_before(ours.fileno(), b"in\0time", passed_s() + HOUR_S) == 7
         assert theirs.recv(100) == b"in\0time"
-
-
-def test_a_text_and_its_dot_are_written_before_the_deadline_only(calls) -> None:
-    ours, theirs = socket.socketpair()
-    text = memoryview(b"a text in a block")[2:6]
-    with ours, theirs:
-        assert calls.write_both_before(ours.fileno(), text, b".", passed_s()) == 0
-        assert calls.write_both_before(ours.fileno(), text, b".", passed_s() + HOUR_S) == 5
-        assert theirs.recv(100) == b"text."
-        theirs.close()
-        assert calls.write_both_before(ours.fileno(), text, b".", passed_s() + HOUR_S) == 0
 
 
 def test_a_full_or_broken_connection_takes_nothing(calls) -> None:

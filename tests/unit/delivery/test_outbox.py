@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from smtpraft.delivery.outcomes import GATHER_COUNT, GATHER_LONE_S, GATHER_S, UNREPORTED_MAX, Outbox
-from smtpraft.delivery.schedule.destination import Job
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.errors import Stopped
 from smtpraft.spool.types import Outcome, message_id
 from tests.rig.waiting import until

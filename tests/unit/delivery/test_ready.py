@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from smtpraft.delivery.routes import DISCARD
-from smtpraft.delivery.schedule.destination import DestinationQueue, Item, Job, Ready
+from smtpraft.delivery.schedule.destination import DestinationQueue, Ready
+from smtpraft.delivery.schedule.job import Item, Job
 
 from .schedules import message
 

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.routes import NO_ROUTE, MemberRoutes, Routes
 from smtpraft.delivery.schedule import schedule as schedule_module
-from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.spool.types import Changes, MessageId, message_id
 from tests.rig import long_forms

@@ -10,7 +10,8 @@ from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.schedule import backlog as backlog_module
 from smtpraft.delivery.schedule import paging
 from smtpraft.delivery.schedule.backlog import ById, ByNumber, ByTime
-from smtpraft.delivery.schedule.destination import DestinationQueue, Job
+from smtpraft.delivery.schedule.destination import DestinationQueue
+from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.spool import types as spool
 from smtpraft.spool.types import (

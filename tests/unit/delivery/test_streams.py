@@ -10,7 +10,6 @@ from smtpraft.delivery.schedule.backlog import OTHERS, SENDERS_MAX, Backlog
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.streams import OTHER_WORDS, WORDS_MAX, StreamWords
 from smtpraft.spool.types import Changes
-from tests.rig.parts.fake_queue import Committed
 
 from .schedules import message, schedule, take
 
@@ -38,7 +37,6 @@ def test_own_mail_has_the_first_word_of_its_envelope_sender(login: str, address:
     info = replace(message(1), sender=sender, auth=login, client_host=address)
     expected = word if login or address == TRUSTED else ""
     assert words.of(info) == expected
-    assert words.of_fast(Committed(info), login or address, sender) == expected
 
 
 def test_the_words_of_a_sender_count_as_one_towards_the_backlogs_of_a_destination() -> None:
@@ -64,10 +62,10 @@ def test_a_reset_displaces_the_newest_message_of_a_newsletter_that_fills_their_s
     assert job.item.info is reset
 
 
-def test_fast_jobs_take_turns_by_word() -> None:
+def test_jobs_take_turns_by_word() -> None:
     plan = schedule()
     senders = ["news+1@example.org", "news+2@example.org", "news+3@example.org", "accounts@example.org"]
     infos = [replace(message(number), auth="shop", sender=sender) for number, sender in enumerate(senders, start=1)]
-    assert plan.load_fast([Committed(info) for info in infos], 0) == 4
+    plan.load_committed(infos, 0)
     jobs = list(iter(lambda: take(plan), None))
-    assert [job.sender for job in jobs] == [senders[0], senders[3], senders[1], senders[2]]
+    assert [job.item.info.sender for job in jobs] == [senders[0], senders[3], senders[1], senders[2]]

@@ -12,7 +12,7 @@ from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
-from smtpraft.spool.types import Announced, MessageId, MessageInfo
+from smtpraft.spool.types import MessageId, MessageInfo
 from tests.rig.parts.spool import ENVELOPE, A, AppliedSpool, Single, replay, tables
 from tests.rig.waiting import until
 
@@ -42,20 +42,13 @@ def test_only_mail_between_disable_and_enable_is_held_also_after_a_restart(bench
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("takes_fast", [False, True])
-async def test_delivery_gets_only_the_mail_of_others_at_its_commit(bench: AppliedSpool, takes_fast: bool) -> None:
-    def take(messages: list[Announced], now_ms: int) -> int:
-        offered.extend(message.info() for message in messages)
-        return len(messages)
-
+async def test_delivery_gets_only_the_mail_of_others_at_its_commit(bench: AppliedSpool) -> None:
     client = SpoolClient(Single(bench), bench.machine, level=lambda: bench.journal.level)
     client.attach(asyncio.get_running_loop())
     offered: list[MessageInfo] = []
     held: list[MessageId] = []
     client.subscribe(lambda changes: held.extend(changes.held))
-    if takes_fast:
-        client.offer_fast(take)
-    client.subscribe_committed((lambda _: None) if takes_fast else offered.extend)
+    client.subscribe_committed(offered.extend)
     bench.raise_level()
     bench.do(DISABLE)
     late = await client.accept(ANN, [b"text"], deadline_s=5)

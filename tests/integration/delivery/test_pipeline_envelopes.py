@@ -1,4 +1,4 @@
-"""With DSN parameters and with `send_as`, the pipeline sends and records exactly what the general path does."""
+"""With DSN parameters and with `send_as`, a text in memory is sent and recorded exactly as one that must be read."""
 
 from __future__ import annotations
 
@@ -67,25 +67,25 @@ def refusing(what: str, said: str) -> str:
     return "550 5.1.1 unknown" if what == "rcpt" and "refused@" in said else OK
 
 
-@pytest.mark.parametrize("jobs", ["fast", "ordinary", "worker"])
+@pytest.mark.parametrize("has_worker", [False, True])
 @pytest.mark.parametrize("send_as", ["", OURS])
 @pytest.mark.parametrize("offered", [(), ("DSN",), ("DSN", "SIZE 9000", "8BITMIME", "SMTPUTF8")], ids=len)
 async def test_bytes_results_and_log_lines_are_equal(
     rig: DeliveryRig,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
-    jobs: str,
+    has_worker: bool,
     send_as: str,
     offered: tuple[str, ...],
 ) -> None:
     caplog.set_level(logging.INFO, "smtpraft.delivery.records")
-    rig.has_worker = jobs == "worker"
+    rig.has_worker = has_worker
     runs = []
     async with Sink(refusing, extensions=("PIPELINING", *offered)) as sink, Sink() as other:
         routes = (("other.example", other.url), RouteSettings("*", sink.url, send_as=send_as))
-        for is_general in (False, True):
+        for must_read in (False, True):
             queue = rig.queue = FakeQueue()
-            if is_general:
+            if must_read:
                 queue.in_memory = False
                 monkeypatch.setattr(sendas, "ON_LOOP_HEADER_BYTES_MAX", 0)
             caplog.clear()
@@ -93,15 +93,11 @@ async def test_bytes_results_and_log_lines_are_equal(
                 counts = []
                 for letters in (USUAL[:1], USUAL, UNUSUAL):  # the first opens the connections
                     for content, envelope in letters:
-                        if jobs == "fast":
-                            queue.commit([TO], content, **envelope)
-                        else:
-                            queue.accept(TO, content, **envelope)
+                        queue.commit([TO], content, **envelope)
                         await queue.wait_empty()
                     counts.append(delivery.metrics.outside_lane)
                 sent = bytes(sink.sessions[-1].got)
-            assert counts[1] - counts[0] == is_general * len(TO) * len(USUAL)
-            assert (queue.encoded >= 2 * len(USUAL)) == (jobs == "fast" and not is_general)
+            assert counts[1] - counts[0] == must_read * len(TO) * len(USUAL)
             results = {(each.message, result, bool(each.bounce)) for each in queue.outcomes for result in each.results}
             runs.append((sent, results, sorted(caplog.messages)))
     assert len(sink.sessions) == 2

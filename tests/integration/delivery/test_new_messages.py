@@ -1,4 +1,4 @@
-"""Fast jobs have the same results as ordinary ones, and become ordinary ones whenever something unusual happens."""
+"""Messages that are scheduled at their commit, before they are applied, and whatever happens to them meanwhile."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from smtpraft import compiled
-from smtpraft.delivery import laststep, outcomes
-from smtpraft.delivery.schedule.fast_jobs import FAST_RECIPIENTS
+from smtpraft.delivery import outcomes
 from smtpraft.spool.types import MessageInfo
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import DeliveryRig
@@ -23,7 +21,7 @@ RECIPIENTS = [[f"u{number}@example.org"] for number in range(6)]
 
 
 async def open_session(rig: DeliveryRig) -> None:
-    """Deliver one message in the ordinary way: a node's first message gets no fast job."""
+    """Deliver one message, so that the next ones find an open connection."""
     rig.queue.commit(RECIPIENTS[:1])
     await rig.queue.wait_empty()
 
@@ -41,7 +39,7 @@ def at_third(stage: str, act: Callable[[], object]) -> Rule:
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_result_and_log_line_are_those_of_an_ordinary_job(
+async def test_result_and_log_line_are_the_same_on_a_new_and_a_reused_connection(
     rig: DeliveryRig, caplog: pytest.LogCaptureFixture, has_tls: bool
 ) -> None:
     caplog.set_level(logging.INFO, "smtpraft.delivery.records")
@@ -51,11 +49,10 @@ async def test_result_and_log_line_are_those_of_an_ordinary_job(
         await open_session(rig)
         rig.queue.commit(RECIPIENTS[:1])
         await rig.queue.wait_empty()
-    assert rig.queue.encoded == (0 if rig.has_worker else 1)
-    ordinary, plain = rig.queue.outcomes
-    assert plain.results == ordinary.results
+    on_new, on_reused = rig.queue.outcomes
+    assert on_reused.results == on_new.results
     first, second = (line for line in caplog.messages if line.startswith("Delivery "))
-    assert second == first.replace(ordinary.message, plain.message)
+    assert second == first.replace(on_new.message, on_reused.message)
 
 
 @pytest.mark.parametrize(
@@ -71,13 +68,13 @@ async def test_result_and_log_line_are_those_of_an_ordinary_job(
     ],
     ids=["dot", "8 bits", "large", "long line", "Bcc", "bare LF", "no CRLF"],
 )
-async def test_a_text_arrives_as_by_an_ordinary_job(rig: DeliveryRig, content: bytes) -> None:
+async def test_a_text_arrives_the_same_on_a_new_and_a_reused_connection(rig: DeliveryRig, content: bytes) -> None:
     async with Sink() as sink, rig.deliver(("*", sink.url), connections_per_route=1):
         for _ in range(2):
             rig.queue.commit(RECIPIENTS[:1], content)
             await rig.queue.wait_empty()
-    ordinary, plain = sink.received
-    assert plain.content == ordinary.content
+    on_new, on_reused = sink.received
+    assert on_reused.content == on_new.content
 
 
 @pytest.mark.parametrize("stage", ["mail", "rcpt", "data", "dot"])
@@ -88,19 +85,6 @@ async def test_each_message_arrives_once_after_a_bad_reply(rig: DeliveryRig, sta
         rig.queue.commit(RECIPIENTS[1:])
         await rig.queue.wait_empty()
     assert sorted(received.recipients for received in sink.received) == RECIPIENTS
-
-
-@pytest.mark.parametrize("taken", [0, 5, *range(len(CONTENT), len(CONTENT) + 5)])
-async def test_a_partial_write_is_completed(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, taken: int) -> None:
-    def narrow(fd: int, text: memoryview, data: bytes, deadline: float) -> int:
-        return laststep.write_before(fd, (bytes(text) + data)[:taken], deadline)
-
-    monkeypatch.setattr(laststep, "write_both_before", narrow)
-    async with Sink() as sink, rig.deliver(("*", sink.url), connections_per_route=1):
-        await open_session(rig)
-        rig.queue.commit(RECIPIENTS[1:])
-        await rig.queue.wait_empty()
-    assert [(each.recipients, each.content) for each in sink.received] == [(each, CONTENT) for each in RECIPIENTS]
 
 
 @pytest.mark.parametrize("place", [1, 4], ids=["in its transaction", "waiting"])
@@ -144,45 +128,31 @@ CHANGES: dict[str, Callable[[FakeQueue, MessageInfo], object]] = {
 }
 
 
-async def compare_siblings(
+async def deliver_siblings(
     rig: DeliveryRig, caplog: pytest.LogCaptureFixture, quick: Sink, change: str = "applied", at_s: float = 0.5
 ) -> list[str]:
-    """Deliver `SIBLINGS` with ordinary jobs, then with plain ones, and compare. Return who has got the message.
+    """Deliver `SIBLINGS`, and make `change` after `at_s`. Return who has got the message.
 
     The second destination gets its text after 1 s. A report takes 2 s, so the results are applied after 2 s and 4 s.
     """
     caplog.set_level(logging.INFO, "smtpraft.delivery")
-    runs = []
-    async with quick, Sink(delay_s={"data": 1.0}) as slow:
-        for is_fast in (False, True):
-            queue = rig.queue = FakeQueue(commit_s=2.0)
-            async with rig.deliver(("slow.example", slow.url), ("*", quick.url), idle_timeout_s=60.0) as delivery:
-                queue.commit([["first@example.org", "first@slow.example"]])
-                await queue.wait_empty()
-                if not is_fast:
-                    queue.offer_fast(lambda messages, now_ms: 0)
-                for seen in (caplog, quick.received, slow.received):
-                    seen.clear()
-                [info] = queue.commit([SIBLINGS])
-                if at_s:
-                    await asyncio.sleep(at_s)
-                CHANGES[change](queue, queue.infos[info.id])
-                await asyncio.sleep(20)
-                assert [delivery.loaded, *(each.loaded for each in delivery.destinations)] == [0, 0, 0]
-                arrived = sorted(address for each in quick.received + slow.received for address in each.recipients)
-                metrics = delivery.metrics
-                counts = (metrics.recipients, metrics.security, metrics.abandoned, metrics.stale_reports)
-                results = [(each.epoch, each.results, bool(each.bounce)) for each in queue.outcomes]
-                runs.append((arrived, results, counts, caplog.messages))
-    assert runs[1] == runs[0]
-    return arrived
-
-
-@pytest.mark.parametrize("is_lmtp", [False, True])
-async def test_several_recipients_stay_plain(rig: DeliveryRig, caplog: pytest.LogCaptureFixture, is_lmtp: bool) -> None:
-    quick = Sink(lambda what, said: f"250 2.1.5 for {said[:20]!r}" if what == "dot" else OK, lmtp=is_lmtp)
-    assert await compare_siblings(rig, caplog, quick) == SIBLINGS
-    assert rig.queue.encoded == (0 if rig.has_worker else 2)
+    queue = rig.queue = FakeQueue(commit_s=2.0)
+    async with (
+        quick,
+        Sink(delay_s={"data": 1.0}) as slow,
+        rig.deliver(("slow.example", slow.url), ("*", quick.url), idle_timeout_s=60.0) as delivery,
+    ):
+        queue.commit([["first@example.org", "first@slow.example"]])
+        await queue.wait_empty()
+        for seen in (caplog, quick.received, slow.received):
+            seen.clear()
+        [info] = queue.commit([SIBLINGS])
+        if at_s:
+            await asyncio.sleep(at_s)
+        CHANGES[change](queue, queue.infos[info.id])
+        await asyncio.sleep(20)
+        assert [delivery.loaded, *(each.loaded for each in delivery.destinations)] == [0, 0, 0]
+    return sorted(address for each in quick.received + slow.received for address in each.recipients)
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -190,7 +160,7 @@ async def test_several_recipients_stay_plain(rig: DeliveryRig, caplog: pytest.Lo
 async def test_a_change_reaches_all_jobs_of_a_message(
     rig: DeliveryRig, caplog: pytest.LogCaptureFixture, change: str, at_s: float
 ) -> None:
-    arrived = await compare_siblings(rig, caplog, Sink(), change, at_s)
+    arrived = await deliver_siblings(rig, caplog, Sink(), change, at_s)
     if change in ("held", "deleted", "moved"):
         assert arrived == {0: [], 0.5: SIBLINGS[::2]}.get(at_s, SIBLINGS)
     elif change == "away and back":  # a result of an old epoch does not count
@@ -209,18 +179,8 @@ async def test_a_refusal_of_one_recipient_leaves_the_others_alone(
         return reply if what == stage and SIBLINGS[0] in said and is_first_attempt else OK
 
     is_final = reply.startswith("5")
-    assert await compare_siblings(rig, caplog, Sink(rule, lmtp=True)) == SIBLINGS[is_final:]
+    assert await deliver_siblings(rig, caplog, Sink(rule, lmtp=True)) == SIBLINGS[is_final:]
     assert len(rig.queue.bounces) == is_final
-
-
-async def test_an_ordinary_message_keeps_its_place_among_plain_ones(rig: DeliveryRig) -> None:
-    batch = [RECIPIENTS[1], [f"m{number}@example.org" for number in range(FAST_RECIPIENTS + 1)], RECIPIENTS[2]]
-    async with Sink() as sink, rig.deliver(("*", sink.url), connections_per_route=1):
-        await open_session(rig)
-        rig.queue.commit(batch)
-        await rig.queue.wait_empty()
-    assert [each.recipients for each in sink.received[1:]] == batch
-    assert rig.queue.encoded == (0 if rig.has_worker else 2)
 
 
 async def test_an_error_while_recording_holds_the_message(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,12 +190,3 @@ async def test_an_error_while_recording_holds_the_message(rig: DeliveryRig, monk
         [info] = rig.queue.commit(RECIPIENTS[:1])
         await rig.queue.wait(lambda: bool(rig.queue.poison))
     assert rig.queue.poison == {info.id: "held as poison: recording an attempt raised an error"}
-
-
-async def test_fast_jobs_can_be_turned_off(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compiled, "FAST_JOBS", False)
-    async with Sink() as sink, rig.deliver(("*", sink.url)):
-        await open_session(rig)
-        rig.queue.commit(RECIPIENTS[1:])
-        await rig.queue.wait_empty()
-    assert (len(sink.received), rig.queue.encoded) == (len(RECIPIENTS), 0)
