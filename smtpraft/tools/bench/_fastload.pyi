@@ -1,4 +1,4 @@
-# Type stubs for the compiled load generator; `_pureload` is the specification.
+# Type stubs for the load generator.
 
 from array import array
 

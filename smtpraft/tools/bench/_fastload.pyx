@@ -1,6 +1,9 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""The compiled load generator: one thread, epoll, no GIL. `_pureload` documents the behaviour.
+"""The load generator: one thread, epoll, no GIL.
+
+Each session has one message in flight, and sends the next after the reply. Latency is measured from the write of a
+message's last byte to the arrival of the complete reply.
 
 Its overhead is the same for every system under test: a few microseconds per message, where a server needs hundreds.
 """
@@ -452,7 +455,18 @@ cdef void _turns(Run *run, uint64_t stuck_ns) noexcept nogil:
 
 def run_load(int protocol, list ports, list commands, int sessions, uint64_t messages, double seconds, bint anew,
              Py_ssize_t key_at, Py_ssize_t second_frame_at, double stuck_s):
-    """See `_pureload.run_load`."""
+    """Send messages over `sessions` connections, spread over `ports`, for `seconds` or until `messages` have begun.
+
+    With `anew`, every message gets a new connection (SMTP only). `key_at` is the offset of the key in a message (16
+    digits: the session number, then the key number). `second_frame_at` is the offset of its second HTTP/2 frame.
+
+    Returns each reply's arrival time since the start and each message's latency, both in ns, and the CPU seconds that
+    the generator used.
+
+    Raises:
+        LoadFailed: a message was refused, a session broke, or no session got a reply for `stuck_s`.
+        ValueError: an argument is out of range.
+    """
     cdef Run run
     cdef Session *all_sessions
     cdef uint16_t checked_ports[64]

@@ -1,6 +1,6 @@
 """Generates load and reports rate and latency: mail over SMTP, writes to a replicated log, or writes to etcd.
 
-The generator itself is `_fastload` (compiled) or `_pureload` (pure Python). It connects to loopback only.
+The generator itself is `_fastload`, which exists only compiled. It connects to loopback only.
 """
 
 from __future__ import annotations
@@ -15,13 +15,12 @@ from smtpraft.tools.bench.figures import percentile
 from smtpraft.tools.bench.loadplan import FRAMED, GRPC, KEY_DIGITS, SMTP, LoadFailed
 
 COMPILED: Final = compiled.load("smtpraft.tools.bench._fastload") is not None
+NOT_COMPILED: Final = "the load generator needs the compiled modules, which are not built, or SMTPRAFT_PURE is set"
 
-if TYPE_CHECKING or not COMPILED:
-    from smtpraft.tools.bench._pureload import run_load
-else:
+if TYPE_CHECKING or COMPILED:
     from smtpraft.tools.bench._fastload import run_load
 
-__all__ = ["COMPILED", "Load", "LoadFailed", "send_mail", "write_etcd", "write_log"]
+__all__ = ["COMPILED", "NOT_COMPILED", "Load", "LoadFailed", "send_mail", "write_etcd", "write_log"]
 
 SENDER: Final = "bench@sender.example"
 WARM_UP_SHARE: Final = 0.15
@@ -139,6 +138,8 @@ def _run(
     key_at: int = 0,
     second_frame_at: int = 0,
 ) -> Load:
+    if not COMPILED:
+        raise LoadFailed(NOT_COMPILED)
     timed = not messages
     ended_ns, wait_ns, cpu_s = run_load(
         protocol,

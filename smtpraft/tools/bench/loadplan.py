@@ -1,4 +1,4 @@
-"""The protocol numbers, limits and error type that both implementations of the load generator share."""
+"""The protocol numbers and the error type that the load generator shares with its callers."""
 
 from __future__ import annotations
 
@@ -14,11 +14,7 @@ GRPC: Final = 2
 """gRPC over HTTP/2, for etcd. Commands: the connection preface, and the HEADERS and DATA frames of one request."""
 
 KEY_DIGITS: Final = 16
-KEYS: Final = 16
-"""Each session cycles through this many keys of its own, so that the stored state stays small."""
-PORTS_MAX: Final = 64
-SESSIONS_MAX: Final = 10_000
-MESSAGES_MAX: Final = 100_000_000
+"""The length of a key. Each session cycles through 16 keys of its own, so that the stored state stays small."""
 
 
 class LoadFailed(SmtpRaftError):

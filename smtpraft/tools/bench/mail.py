@@ -125,9 +125,6 @@ def _grid(plan: BenchPlan, target: Target) -> None:
 
 def halves(plan: BenchPlan) -> None:
     """Compare a cluster that runs the compiled implementation with one that runs the pure-Python implementation."""
-    if not load.COMPILED:
-        plan.figures.reasons["halves."] = "the compiled extensions are not built, or SMTPRAFT_PURE is set"
-        return
     if plan.target:
         plan.figures.reasons["halves."] = "a cluster was given"
         return

@@ -46,6 +46,7 @@ _OF_SUITE: Final = {
     "drain": ("drain.",),
     "queue": ("queue.",),
 }
+_WITHOUT_GENERATOR: Final = ("micro", "failover")
 NOT_ASKED: Final = "not selected"
 WITH_PEERS: Final = "`make bench-peers` of a source tree measures this"
 NOT_JUDGED: Final = "--quick is a trial run: its figures are not reliable, and are not compared with the targets"
@@ -62,13 +63,20 @@ def bench(arguments: Namespace) -> int:
     chosen = choose(arguments.only, SUITES)
     if arguments.target:
         chosen = {"mail": SUITES["mail"]}
+    skipped = [] if load.COMPILED else [name for name in chosen if name not in _WITHOUT_GENERATOR]
+    why = f"{', '.join(skipped)}: {load.NOT_COMPILED}"
+    if len(skipped) == len(chosen):
+        raise CommandError(Exit.UNAVAILABLE, f"cannot run {why}", "`smtpraft bench latency` runs without them")
+    if skipped:
+        _print_progress(f"skipping {why}")
     figures = run(
-        chosen,
+        {name: suite for name, suite in chosen.items() if name not in skipped},
         rounds=1 if arguments.quick else arguments.rounds,
         quick=arguments.quick,
         directory=arguments.directory,
         target=_ports(arguments.target),
     )
+    figures.reasons |= {prefix: why for name in skipped for prefix in _OF_SUITE[name]}
     figures.reasons |= dict.fromkeys(_peer_names(), WITH_PEERS)
     verdicts = [check_target(row, figures) for row in rows()]
     if arguments.output:
@@ -113,8 +121,6 @@ def run(
     figures.facts |= facts(place)
     if (kind := figures.facts["file system"]) in _NO_SYNC:
         figures.warnings.append(f"NOTHING IS SYNCED: {place} is on {kind}, whose syncs do nothing; use --directory")
-    if not load.COMPILED:
-        figures.warnings.append("the load generator is the pure-Python one: it takes CPU time from the nodes")
     progress = progress or _print_progress
     for warning in figures.warnings:
         progress(_coloured(warning, _RED, sys.stderr.isatty()))

@@ -8,24 +8,19 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from importlib import import_module
-from types import ModuleType
 
 import pytest
 
 from smtpraft.tools.bench import load
 from smtpraft.tools.bench.load import Load
-from smtpraft.tools.bench.loadplan import KEYS, SMTP, LoadFailed
+from smtpraft.tools.bench.loadplan import SMTP, LoadFailed
 from tests.rig.waiting import LIMIT_S, until_blocking
 
+KEYS = 16
 Handler = Callable[[socket.socket], None]
 
 
-@pytest.fixture(params=["_pureload", "_fastload"])
-def half(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    module = pytest.importorskip(f"smtpraft.tools.bench.{request.param}")
-    monkeypatch.setattr(load, "run_load", module.run_load)
-    return import_module(f"smtpraft.tools.bench.{request.param}")
+pytestmark = pytest.mark.skipif(not load.COMPILED, reason=load.NOT_COMPILED)
 
 
 @contextmanager
@@ -85,7 +80,7 @@ class Smtp:
                 connection.sendall(b"250 ok\r\n")
 
 
-def test_every_message_is_sent_whole_and_answered(half: ModuleType) -> None:
+def test_every_message_is_sent_whole_and_answered() -> None:
     smtp = Smtp()
     with server(smtp) as port:
         found = load.send_mail([port], "bob@example.net", 5, 4096, messages=40)
@@ -96,7 +91,7 @@ def test_every_message_is_sent_whole_and_answered(half: ModuleType) -> None:
     assert found.p50_ms <= found.p99_ms
 
 
-def test_a_large_message_is_sent_in_pieces(half: ModuleType) -> None:
+def test_a_large_message_is_sent_in_pieces() -> None:
     smtp = Smtp()
     with server(smtp) as port:
         load.send_mail([port], "bob@example.net", 2, 3 << 20, messages=4)
@@ -104,7 +99,7 @@ def test_a_large_message_is_sent_in_pieces(half: ModuleType) -> None:
     assert all(abs(len(content) - (3 << 20)) < 100 for content in smtp.statistic)
 
 
-def test_a_session_for_each_message(half: ModuleType) -> None:
+def test_a_session_for_each_message() -> None:
     smtp = Smtp()
     with server(smtp) as port:
         assert load.send_mail([port], "bob@example.net", 3, 1024, messages=12, anew=True).count == 12
@@ -112,13 +107,13 @@ def test_a_session_for_each_message(half: ModuleType) -> None:
     assert 12 <= smtp.sessions <= 15  # those that find nothing left to send go
 
 
-def test_a_run_ends_at_its_time_limit(half: ModuleType) -> None:
-    """The compiled half reads the clock in C: the server keeps each reply until the time is certainly over."""
+def test_a_run_ends_at_its_time_limit() -> None:
+    """The generator reads the clock in C: the server keeps each reply until the time is certainly over."""
     commands = [b"EHLO c\r\n", b"MAIL\r\n", b"RCPT\r\n", b"DATA\r\n", b"text\r\n.\r\n", b"QUIT\r\n"]
 
     def answered(smtp: Smtp, seconds: float) -> int:
         with server(smtp) as port:
-            ended_ns, _, _ = half.run_load(SMTP, [port], commands, 3, 12, seconds, False, 0, 0, LIMIT_S)
+            ended_ns, _, _ = load.run_load(SMTP, [port], commands, 3, 12, seconds, False, 0, 0, LIMIT_S)
         assert len(ended_ns) == len(smtp.statistic)
         return len(ended_ns)
 
@@ -139,17 +134,17 @@ def test_a_timed_run_ignores_warm_up_and_late_replies(
     assert found.rate == pytest.approx(2 / 8.5)
 
 
-def test_a_refusal_fails_the_run(half: ModuleType) -> None:
+def test_a_refusal_fails_the_run() -> None:
     with server(Smtp(b"451 4.3.0 not now\r\n")) as port, pytest.raises(LoadFailed, match=r"451 4\.3\.0 not now"):
         load.send_mail([port], "bob@example.net", 2, 1024, messages=10)
 
 
-def test_a_broken_session_fails_the_run(half: ModuleType) -> None:
+def test_a_broken_session_fails_the_run() -> None:
     with server(lambda connection: connection.sendall(b"220 hello\r\n")) as port, pytest.raises(LoadFailed):
         load.send_mail([port], "bob@example.net", 2, 1024, messages=10)
 
 
-def test_a_silent_server_fails_the_run(half: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_silent_server_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(load, "STUCK_S", 0.01)
     waiting = threading.Event()
 
@@ -163,7 +158,7 @@ def test_a_silent_server_fails_the_run(half: ModuleType, monkeypatch: pytest.Mon
         waiting.set()
 
 
-def test_a_refused_connection_fails_the_run(half: ModuleType) -> None:
+def test_a_refused_connection_fails_the_run() -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         with pytest.raises(LoadFailed):  # while it is bound, no other test gets this port
@@ -174,11 +169,9 @@ def test_a_refused_connection_fails_the_run(half: ModuleType) -> None:
     ("ports", "commands", "sessions", "messages"),
     [([], 6, 1, 1), ([1] * 65, 6, 1, 1), ([1], 6, 0, 1), ([1], 6, 10_001, 1), ([1], 6, 1, 0), ([1], 5, 1, 1)],
 )
-def test_an_invalid_plan_is_refused(
-    half: ModuleType, ports: list[int], commands: int, sessions: int, messages: int
-) -> None:
+def test_an_invalid_plan_is_refused(ports: list[int], commands: int, sessions: int, messages: int) -> None:
     with pytest.raises(ValueError):
-        half.run_load(SMTP, ports, [b""] * commands, sessions, messages, 1.0, False, 0, 0, 1.0)
+        load.run_load(SMTP, ports, [b""] * commands, sessions, messages, 1.0, False, 0, 0, 1.0)
 
 
 class Framed:
@@ -197,7 +190,7 @@ class Framed:
             connection.sendall(struct.pack(">Q", len(self.written)))
 
 
-def test_each_session_writes_to_keys_of_its_own(half: ModuleType) -> None:
+def test_each_session_writes_to_keys_of_its_own() -> None:
     framed = Framed()
     with server(framed) as port:
         found = load.write_log([port], 4, 256, messages=200)
@@ -208,7 +201,7 @@ def test_each_session_writes_to_keys_of_its_own(half: ModuleType) -> None:
     assert len(keys) > KEYS
 
 
-def test_a_write_that_is_not_stored_fails_the_run(half: ModuleType) -> None:
+def test_a_write_that_is_not_stored_fails_the_run() -> None:
     with server(Framed(1)) as port, pytest.raises(LoadFailed, match="not stored"):
         load.write_log([port], 1, 256, messages=5)
 
@@ -244,7 +237,7 @@ def _frame(kind: int, flags: int, payload: bytes, stream: int) -> bytes:
     return struct.pack(">BHBBI", 0, len(payload), kind, flags, stream) + payload
 
 
-def test_puts_of_etcd(half: ModuleType) -> None:
+def test_puts_of_etcd() -> None:
     grpc = Grpc()
     with server(grpc) as port:
         found: Load = load.write_etcd([port], 2, 256, messages=30)
@@ -257,6 +250,6 @@ def test_puts_of_etcd(half: ModuleType) -> None:
     assert sorted(grpc.acknowledged) == [4, 4, 6, 6]
 
 
-def test_an_answer_without_data_is_an_error(half: ModuleType) -> None:
+def test_an_answer_without_data_is_an_error() -> None:
     with server(Grpc(stores=False)) as port, pytest.raises(LoadFailed, match="not stored"):
         load.write_etcd([port], 1, 256, messages=3)
