@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -159,8 +158,7 @@ def measure_writes(plan: BenchPlan, against: Path | None = None) -> None:
         return
     if (python := python_of(against)) is None:
         raise BenchFailed(f"{against} must be in a virtual environment")
-    has_tools = subprocess.run([python, "-Ic", "import smtpraft.tools"], capture_output=True).returncode == 0
-    other = [str(python), "-Im", "smtpraft.tools.bench.lognode" if has_tools else "smtpraft.bench.lognode"]  # to 0.3.0
+    other = [str(python), "-Im", "smtpraft.tools.bench.lognode"]
     with ExitStack() as stack:
         place = stack.enter_context(plan.temp_dir("writes"))
         clusters = {"smtpraft": LogCluster(place / "smtpraft"), "before": LogCluster(place / "before", program=other)}

@@ -23,19 +23,12 @@ class Switch(NamedTuple):
 
 
 SWITCHES: Final = {
-    "front": [Switch("smtp/fastpath/_front")],
     "lane": [
         Switch("node/mail.py", "self.smtp.use_lane(self._node.lane, self._client)", "pass"),
         Switch("cluster/node.py", "and proposals.propose_in_lane(", "and False and proposals.propose_in_lane("),
     ],
-    "pipeline": [
-        Switch(
-            "delivery/smtp/client.py", "return self.extensions.pipelining and not self._parser.stray", "return False"
-        )
-    ],
     "fastwal": [Switch("storage/_fastwal")],
     "fastapply": [Switch("spool/_fastapply")],
-    "fastjobs": [Switch("delivery/delivery.py", "if compiled.FAST_JOBS and", "if False and")],
     "fastready": [Switch("cluster/replication/_fastready")],
 }
 

@@ -89,7 +89,6 @@ class Rounds:
         self._run = runner.run
         self._receiver = receiver
         self._numbers = range(0)
-        self._copies_count = 0  # that the system `WITH_COPIES` must have
 
     def prepare(self, systems: Sequence[MailSystem]) -> None:
         """Have the systems look up all mailboxes."""
@@ -168,10 +167,8 @@ class Rounds:
         arrivals = self._receiver.take()
         is_signed = verified or workload.path is MailPath.OUTBOUND
         account(sent, arrivals, signed=is_signed, encrypted=workload.tls_out, verified=verified)
-        if system.name == WITH_COPIES:
-            assert isinstance(system, Nodes)
-            self._copies_count += len(arrivals)
-            system.check_copies(self._copies_count)
+        if isinstance(system, Nodes) and system.keeps_copies:
+            system.check_copies(len(arrivals))
         took_s = max(arrival.at for arrival in arrivals) - timings.began_at
         waits_s = sorted(timings.waits_s)
         transits_s = sorted(arrival.at - timings.written_at[arrival.number] for arrival in arrivals)

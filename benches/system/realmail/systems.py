@@ -36,6 +36,7 @@ from benches.system.realmail.network import (
 )
 from benches.system.realmail.workloads import Filters
 from benches.system.smtptools import wait_listening
+from smtpraft.config import SETTINGS, Config
 from smtpraft.delivery.copies.files import FOLDER, MailboxCopy, read_copies
 from smtpraft.setup.provision.domain import plan_domain
 from smtpraft.tools.bench.cluster import DISCARD_DOMAIN
@@ -49,6 +50,7 @@ WITH_COPIES: Final = "copies"
 """The name of the nodes that keep copies of the mail for the mailboxes."""
 TLS_GROUP: Final = "SMTPRAFT_DELIVERY__TLS_GROUP"
 SENDER_CHECKS: Final = "SMTPRAFT_SMTP__SENDER_CHECKS"
+COPIES: Final = "SMTPRAFT_DELIVERY__MAILBOX_COPIES_S"
 RSPAMD_PORT: Final = 11332
 RSPAMD_WORKERS: Final = 2
 
@@ -247,7 +249,9 @@ class Nodes(Build):
             environ["SMTPRAFT_SMTP__MILTERS"] = f"{self.hosts[0]}:{RSPAMD_PORT}"
         if filters is Filters.SENDER_CHECKS:
             environ[SENDER_CHECKS] = "true"
-        environ["SMTPRAFT_DELIVERY__MAILBOX_COPIES_S"] = "1d" if name == WITH_COPIES else "0"
+        self.keeps_copies = name == WITH_COPIES or COPIES in environ
+        self._copies_count = 0  # that the disks must have
+        environ.setdefault(COPIES, "1d" if self.keeps_copies else "0")
         super().__init__(name, program, directory, SMTP_PORT, environ, pauses=pauses)
 
     def _settings(self, node: DemoNode, secret: Path, sink_port: int) -> str:
@@ -294,16 +298,17 @@ class Nodes(Build):
         if [status["term"] for status in self.status()] != terms:
             raise BenchFailed("loading the list and the rules caused an election")
 
-    def check_copies(self, expected_count: int) -> None:
-        """Wait until the nodes' disks have so many sound copies.
+    def check_copies(self, new_count: int) -> None:
+        """Wait until the nodes' disks have so many more sound copies than at the last call.
 
         Raises:
             BenchFailed: they have another number.
         """
+        self._copies_count += new_count
         deadline = time.monotonic() + _COPIES_WRITTEN_S
-        while (count := sum(map(_copies_count, self.nodes))) != expected_count:
+        while (count := sum(map(_copies_count, self.nodes))) != self._copies_count:
             if time.monotonic() > deadline:
-                raise BenchFailed(f"the nodes have {count} copies of {expected_count} deliveries")
+                raise BenchFailed(f"the nodes have {count} copies of {self._copies_count} deliveries")
             time.sleep(0.5)
 
     def machines(self) -> list[list[int]]:
@@ -413,10 +418,11 @@ def _with_routes(routes: Mapping[str, str]) -> dict[str, str]:
 
 
 def as_init() -> dict[str, str]:
-    """Return the environment of nodes with the `[smtp]` settings of `smtpraft init --domain`, but for its ports."""
+    """Return the environment of nodes with the mail settings of `smtpraft init --domain`, but for its ports."""
     settings = plan_domain([LOCAL_DOMAIN], [], [_ROUTES[LOCAL_DOMAIN]]).settings
     del settings["smtp.listen"]
-    settings["smtp.recipients"] = "auto"  # the default, which `init` leaves
+    for name in ("smtp.recipients", "delivery.mailbox_copies_s"):  # `init` leaves their defaults; other rows do not
+        settings[name] = SETTINGS[name].value_in(Config())
     return {f"SMTPRAFT_{name.upper().replace('.', '__')}": str(value).lower() for name, value in settings.items()}
 
 
