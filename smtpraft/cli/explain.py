@@ -24,7 +24,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import config_files
 from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.client.toml_file import read_document
-from smtpraft.runtime.keyfiles.files import wide_encoding
+from smtpraft.runtime.keyfiles.files import as_utf8
 
 SENT_CHARS_MAX: Final = 256 * 1024  # of a message; rules read only its header
 
@@ -103,7 +103,8 @@ def _read_message(path: str) -> tuple[str, int]:
         content = sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
     except OSError as error:
         raise CommandError(Exit.USAGE, f"cannot read the message {path!r}: {error.strerror}") from None
-    text = content.decode(wide_encoding(content) or "utf-8-sig", "replace")
+    content = as_utf8(content)
+    text = content.decode(errors="replace")
     if text.startswith("From "):  # saved from an mbox
         text = text.partition("\n")[2]
-    return text[:SENT_CHARS_MAX], len(content) + content.count(b"\n") - content.count(b"\r\n")
+    return text[:SENT_CHARS_MAX], len(content) + content.count(b"\n")

@@ -10,7 +10,7 @@ import tomllib
 from pathlib import Path
 from typing import Any, Final
 
-from smtpraft.runtime.keyfiles.files import wide_encoding
+from smtpraft.runtime.keyfiles.files import as_utf8
 
 MISTAKES_MAX: Final = 50
 KEY_PARTS_MAX: Final = 5  # no setting has more than three
@@ -85,7 +85,7 @@ def read_document(path: str) -> tuple[str, dict[str, Any], list[str]]:
     A line that is not valid TOML is left out of the document, so that the other lines can still be checked.
     """
     try:
-        text = _decoded(Path(path).read_bytes())
+        text = as_utf8(Path(path).read_bytes()).decode()
     except OSError as error:
         return "", {}, [f"{path}: cannot read the configuration: {error.strerror}"]
     except UnicodeDecodeError as error:
@@ -125,10 +125,6 @@ def _with_rules_in_smtp(tree: dict[str, Any]) -> dict[str, Any]:
     if isinstance(tree.get("rules"), list) and isinstance(smtp, dict) and "rules" not in smtp:
         tree["smtp"] = {**smtp, "rules": tree.pop("rules")}
     return tree
-
-
-def _decoded(content: bytes) -> str:
-    return content.decode(wide_encoding(content) or "utf-8-sig")
 
 
 def _stands_alone(line: str) -> bool:

@@ -12,7 +12,6 @@ forged TLSA record would override the domain's MTA-STS policy.
 from __future__ import annotations
 
 import asyncio
-import codecs
 import os
 import secrets
 import socket
@@ -25,6 +24,7 @@ import dns.rcode
 
 from smtpraft.protocols.dns import message
 from smtpraft.runtime.addresses import is_loopback
+from smtpraft.runtime.keyfiles.files import as_utf8
 
 LIFETIME_S: Final = 10.0  # the timeout of a query, across all servers and rounds
 PATIENCE_S: Final = (1.0, 2.0, 4.0)  # the UDP timeout in each round
@@ -96,9 +96,8 @@ def _of_system() -> tuple[tuple[str, int], ...]:
             data = file.read()
     except OSError:
         data = b""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     hosts = []
-    for line in data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").splitlines():
+    for line in as_utf8(data).decode(errors="replace").splitlines():
         match line.partition("#")[0].partition(";")[0].split():
             case ["nameserver", host, *_] if dns.inet.is_address(host):
                 hosts.append(host)
