@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import re
 import sys
 import time
 from argparse import Namespace
@@ -12,26 +11,15 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
 
-from smtpraft.cli.parser.options import age_s
 from smtpraft.cli.secrets.requests import on_socket
 from smtpraft.client.api import ApiClient, Json, warn_stale
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import page_beside
 from smtpraft.client.output import printable, show, show_rows
+from smtpraft.runtime.time_units import EXAMPLES, seconds_in
 
 CHANGES_PER_REQUEST: Final = 500
 _LINKED_ROLES: Final = ("read", "helpdesk")  # browsers remember a link, so `operate` gets none
-_SPAN: Final = re.compile(r"([0-9]{1,9}) ?(minute|hour|day|week|month|year|y)s?")
-_DAY_S: Final = 86_400
-_SPAN_UNIT_S: Final = {
-    "minute": 60,
-    "hour": 3600,
-    "day": _DAY_S,
-    "week": 7 * _DAY_S,
-    "month": 30 * _DAY_S,
-    "year": 365 * _DAY_S,
-    "y": 365 * _DAY_S,
-}
 
 
 def add_token(client: ApiClient, arguments: Namespace) -> int:
@@ -65,17 +53,14 @@ def expiry_of(text: str, now: float) -> int | None:
     Raises:
         CommandError: `text` is neither a duration nor a date.
     """
-    words = text.strip().lower()
-    if words == "never":
+    if text.strip().lower() == "never":
         return None
-    if span := _SPAN.fullmatch(words):
-        return math.floor(now) + int(span[1]) * _SPAN_UNIT_S[span[2]]
-    if (seconds := age_s(words)) is not None:
+    if (seconds := seconds_in(text)) is not None:
         return math.floor(now + seconds)
     try:
         return math.floor(datetime.fromisoformat(text.strip()).timestamp())
     except (ValueError, OverflowError):
-        hint = "write a duration such as 12h, 30d or 1y, or a date such as 2030-12-24 or '2030-12-24 18:00'"
+        hint = f"write a time such as {EXAMPLES}, or a date such as 2030-12-24 or '2030-12-24 18:00'"
         raise CommandError(Exit.USAGE, f"--expires {text!r}: {hint}") from None
 
 

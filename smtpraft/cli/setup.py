@@ -29,7 +29,7 @@ from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.addresses import is_loopback
 from smtpraft.runtime.service_manager import manager
-from smtpraft.settings.document.edits import parse_store
+from smtpraft.settings.document.domain_edits import parse_store
 from smtpraft.settings.signing import public_records
 from smtpraft.settings.values import shown
 from smtpraft.setup.provision.domain import add_acme, plan_domain

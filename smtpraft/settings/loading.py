@@ -39,7 +39,8 @@ from smtpraft.config import (
     with_service,
 )
 from smtpraft.delivery.routes import Routes
-from smtpraft.policy.logins.node import parse_users
+from smtpraft.features import Feature
+from smtpraft.policy.logins.users_setting import parse_users
 from smtpraft.policy.rules.rule import cost_problem, rule_problems
 from smtpraft.protocols.dkim.keys import selector_problem
 from smtpraft.protocols.mail.mailbox import canonical_domain
@@ -47,7 +48,7 @@ from smtpraft.protocols.mail.programurl import with_shown_urls
 from smtpraft.runtime.addresses import Address
 from smtpraft.settings import advice
 from smtpraft.settings.validation import find_problems, find_warnings
-from smtpraft.settings.values import Mistakes, shown, value_of
+from smtpraft.settings.values import Mistakes, later_time_unit, shown, value_of
 from smtpraft.smtp.command import AddressError, parse_path
 from smtpraft.types import NodeId, parse_node_id
 
@@ -375,6 +376,8 @@ class _RawDocument(_RawSettings):
             self._reject(name, f"{_LEVEL_TOO_LOW} it; finish the upgrade first", where)
         else:
             super()._set(name, given, where)
+            if self._level < Feature.TIME_UNITS and name not in self._wrong and (unit := later_time_unit(name, given)):
+                self._reject(name, f"{_LEVEL_TOO_LOW} the unit {unit!r}; write ms, s, min, h, d or w", where)
 
 
 def _character_problem(value: object, *, is_path: bool) -> str:

@@ -25,14 +25,13 @@ from smtpraft.config import (
     RouteSettings,
     RuleSettings,
 )
-from smtpraft.policy.rules.rule import LIMITS, RULES_MAX, SKIP_NOTHING, TOO_MANY
+from smtpraft.policy.rules.form import LIMITS, RULES_MAX, SKIP_NOTHING, TOO_MANY
 from smtpraft.protocols.mail.programurl import shown_url, with_shown_urls
+from smtpraft.runtime.time_units import EXAMPLES, UNIT_S, quantity_in
 
 # Powers of 1024, as in Exim, Dovecot and nginx.
 SIZES: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
-SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
-_NUMBER: Final = re.compile(r"([+-]?(?:[0-9][0-9_]*\.?[0-9]*|\.[0-9]+)(?:e[+-]?[0-9]+)?)\s*([a-z%]*)", re.IGNORECASE)
-_NUMBER_CHARS_MAX: Final = 100  # matching takes more than linear time
+_FIRST_TIME_UNITS: Final = ("", "ms", "s", "m", "min", "h", "d", "w")  # the others need `Feature.TIME_UNITS`
 _SIZE_UNIT: Final = re.compile(r"([kmgt]?)(?:i?b)?")
 
 
@@ -123,7 +122,7 @@ def must_be_one_of(choices: Iterable[object]) -> str:
 def _number(name: str, given: object, *, whole: bool) -> float:
     """Return `given` as a number in the unit that ends the setting's name."""
     if isinstance(given, str):
-        number = _parse_quantity(name, given.strip())
+        number = _parse_quantity(name, given)
         if number is None:
             raise ValueError(f"{given!r} is not a {'whole ' if whole else ''}number{_example(name)}")
     elif isinstance(given, bool) or not isinstance(given, int | float):
@@ -139,30 +138,36 @@ def _number(name: str, given: object, *, whole: bool) -> float:
 
 def _parse_quantity(name: str, text: str) -> float | None:
     """Parse a number with an optional unit. Return None if `text` is not one, or its unit does not fit the setting."""
-    found = _NUMBER.fullmatch(text) if len(text) <= _NUMBER_CHARS_MAX else None
-    if found is None:
+    if (quantity := quantity_in(text)) is None:
         return None
-    digits, unit = found[1].replace("_", ""), found[2].lower()
-    number = int(digits) if digits.lstrip("+-").isdigit() else float(digits)
+    number, unit = quantity
     if not unit:
         return number
     if "_bytes" in name and (size := _SIZE_UNIT.fullmatch(unit)):
         return number * SIZES[size[1]]
-    if name.endswith(("_s", "_ms")) and "_bytes" not in name and unit in SECONDS:
-        seconds = number * SECONDS[unit]
+    if _is_time(name) and unit in UNIT_S:
+        seconds = number * UNIT_S[unit]
         return round(seconds * 1000, 6) if name.endswith("_ms") else round(seconds, 6)
     if name.endswith("_percent") and unit == "%":
         return number
     return None
 
 
+def _is_time(name: str) -> bool:
+    return name.endswith(("_s", "_ms")) and "_bytes" not in name
+
+
+def later_time_unit(name: str, given: object) -> str:
+    """Return a unit in the valid value `given` that needs `Feature.TIME_UNITS`, or ""."""
+    texts = [item for item in _items(given) if isinstance(item, str)] if _is_time(name) else []
+    return next((unit for _, unit in filter(None, map(quantity_in, texts)) if unit not in _FIRST_TIME_UNITS), "")
+
+
 def _example(name: str) -> str:
     if "_bytes" in name:
         return '; write bytes, or "50M"'
-    if name.endswith("_ms"):
-        return '; write milliseconds, or "300ms"'
-    if name.endswith("_s"):
-        return '; write seconds, or "5min", "12h" or "3d"'
+    if _is_time(name):
+        return f"; write {'milliseconds' if name.endswith('_ms') else 'seconds'}, or a time such as {EXAMPLES}"
     return ""
 
 

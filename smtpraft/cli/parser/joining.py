@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from smtpraft.cli.parser.declaration import Commands
 from smtpraft.cli.parser.machines import new_machine
-from smtpraft.cli.parser.options import named, positive, slow_remote
+from smtpraft.cli.parser.options import named, slow_remote, whole_seconds
 
 
 def join(commands: Commands) -> None:
@@ -33,7 +33,7 @@ def invitations(actions: Commands) -> None:
         examples=["smtpraft member invite", "smtpraft member invite --replace mx2"],
     ).add_argument
     add("--replace", metavar="NAME", type=named, help="take the place of this member, whose machine or disk is lost")
-    add("--seconds", metavar="S", type=positive, default=3600, help="a shorter time for which it is valid (3600)")
+    add("--seconds", metavar="S", type=whole_seconds, default=3600, help="a shorter time for which it is valid (3600)")
     actions.add(
         "invitations",
         "cli.members.invite:list_invitations",

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from argparse import ArgumentParser, ArgumentTypeError
+from argparse import ArgumentParser
 from typing import Final
 
 from smtpraft.cli.parser.declaration import Commands
-from smtpraft.cli.parser.options import age_s, slow_remote
+from smtpraft.cli.parser.options import slow_remote, time_s
 from smtpraft.cli.parser.people import add_source_options
 
 _ENTRY: Final = "ann@example.net, @example.net, .example.net for its subdomains, 192.0.2.1 or 192.0.2.0/24"
@@ -119,6 +119,4 @@ def _add_expiry(parser: ArgumentParser) -> None:
 
 
 def _lifetime_s(text: str) -> int:
-    if not (seconds := age_s(text)):
-        raise ArgumentTypeError(f"{text!r} is not a time above 0 with its unit, such as 30m, 2h or 7d")
-    return math.ceil(seconds)
+    return math.ceil(time_s(text))

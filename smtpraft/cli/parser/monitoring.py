@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from smtpraft.cli.parser.declaration import Commands, Parser
-from smtpraft.cli.parser.options import positive, remote, seconds, slow_remote
+from smtpraft.cli.parser.options import positive, remote, seconds, slow_remote, whole_seconds
 
 _PLUGIN_STATUS: Final = "The exit status is that of a Nagios plugin: 0 OK, 1 warning, 2 critical, 3 unknown."
 
@@ -65,8 +65,8 @@ def check(commands: Commands) -> None:
     add = _add_plugin(checks, "queue", "check the length and age of the queue", "--warning 200").add_argument
     add("--warning", metavar="N", type=positive, default=1000, help="warn at N messages (1000)")
     add("--critical", metavar="N", type=positive, default=10_000, help="critical at N messages (10000)")
-    add("--warning-age", metavar="S", type=positive, default=3600, help="warn if one has waited S seconds (3600)")
-    add("--critical-age", metavar="S", type=positive, default=14_400, help="critical after S seconds (14400)")
+    add("--warning-age", metavar="S", type=whole_seconds, default=3600, help="warn if one has waited S seconds (3600)")
+    add("--critical-age", metavar="S", type=whole_seconds, default=14_400, help="critical after S seconds (14400)")
 
     add = _add_plugin(
         checks,

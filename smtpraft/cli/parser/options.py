@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import math
-import re
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable
 from typing import Final
 
 from smtpraft.cli.reference.grammar import CONNECTION
+from smtpraft.runtime.time_units import EXAMPLES, seconds_in
 
 STYLES: Final = ("simple", "table", "json")
 _TIMEOUT_S: Final = 5.0
-_AGE: Final = r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?(s|m|min|h|d|w)"
-_UNIT_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
 
 
 def output(parser: ArgumentParser) -> None:
@@ -79,17 +77,22 @@ def positive(text: str) -> int:
 
 
 def seconds(text: str) -> float:
-    """Parse a number of seconds above 0 and at most a day. Raises ArgumentTypeError."""
-    try:
-        value = float(text)
-    except ValueError:
-        value = math.nan
-    if not 0 < value <= 86_400:
-        raise ArgumentTypeError(f"{text!r} is not a number of seconds above 0 and at most 86400")
+    """Parse a time above 0 and at most a day. A bare number is in seconds. Raises ArgumentTypeError."""
+    return time_s(text, 86_400, needs_unit=False)
+
+
+def whole_seconds(text: str) -> int:
+    """Parse a time above 0, and round it up. A bare number is in seconds. Raises ArgumentTypeError."""
+    return math.ceil(time_s(text, 1_000_000_000, needs_unit=False))
+
+
+def time_s(text: str, most_s: float = math.inf, *, needs_unit: bool = True) -> float:
+    """Parse a time above 0 and at most `most_s`. Raises ArgumentTypeError."""
+    if (value := seconds_in(text, needs_unit=needs_unit)) is None:
+        expected = "a time with its unit," if needs_unit else "a number of seconds, or a time"
+        raise ArgumentTypeError(f"{text!r} is not {expected} such as {EXAMPLES}")
+    if not value:
+        raise ArgumentTypeError(f"{text!r} is too short: the time must be above 0")
+    if value > most_s:
+        raise ArgumentTypeError(f"{text!r} is too long: the time must be at most {most_s / 3600:.0f}h")
     return value
-
-
-def age_s(text: str) -> float | None:
-    """Return the seconds of an age such as 30m, 2h or 7d; None for any other text."""
-    age = re.fullmatch(_AGE, text.strip())
-    return float(age[1]) * _UNIT_S[age[2]] if age else None

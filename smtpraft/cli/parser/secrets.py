@@ -49,7 +49,7 @@ def dkim(commands: Commands) -> None:
 
     add = actions.add(
         "import",
-        "cli.secrets.dkim:import_key",
+        "cli.secrets.dkim_files:import_key",
         "sign with a key that is published already",
         _ALL_NODES,
         details="It replaces the domain's keys of the same algorithm. Run it on a node, as root.",
@@ -61,7 +61,7 @@ def dkim(commands: Commands) -> None:
 
     add = actions.add(
         "new",
-        "cli.secrets.dkim:new",
+        "cli.secrets.dkim_files:new",
         "create a key file, for a cluster that runs from files",
         output,
         details="Publish the record, copy the key to every node, add the setting there, and reload. After `init` or "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from smtpraft.cli.parser.declaration import Commands
-from smtpraft.cli.parser.options import STYLES, output, positive
+from smtpraft.cli.parser.options import STYLES, output, positive, seconds, time_s, whole_seconds
 
 
 def demo(commands: Commands) -> None:
@@ -60,11 +60,11 @@ def _add_latency(actions: Commands) -> None:
     add("--target", metavar="HOST:PORT,…", required=True, help="SMTP addresses of the nodes; each gets an equal share")
     add("--rate", metavar="N", type=units.rate, default="100", help="messages a second, for all nodes together (100)")
     add("--size", metavar="SIZE", type=units.size_bytes, default="20K", help="size of each message (20K)")
-    add("--duration", metavar="TIME", type=units.duration_s, default="10s", help="length of the run (10s)")
-    add("--p50", metavar="TIME", type=units.wait_s, help="target for the median wait, such as 5ms")
-    add("--p99", metavar="TIME", type=units.wait_s, help="target for the 99th percentile, such as 20ms")
+    add("--duration", metavar="TIME", type=seconds, default="10s", help="length of the run (10s)")
+    add("--p50", metavar="TIME", type=_wait_s, help="target for the median wait, such as 5ms")
+    add("--p99", metavar="TIME", type=_wait_s, help="target for the 99th percentile, such as 20ms")
     add("--sessions", metavar="N", type=positive, default=10, help="sessions with each node (10)")
-    add("--timeout", metavar="TIME", type=units.duration_s, default="15s", help="a message fails after this wait (15s)")
+    add("--timeout", metavar="TIME", type=seconds, default="15s", help="a message fails after this wait (15s)")
     add(
         "--tls",
         choices=("off", "starttls", "implicit"),
@@ -99,10 +99,15 @@ def simulate(commands: Commands) -> None:
     )
     add, first_seed = parser.add_argument, parser.add_mutually_exclusive_group()
     add("--seeds", metavar="N", type=positive, help="number of runs (1000; 1 with --seed)")
-    add("--seconds", metavar="S", type=positive, default=10, help="simulated time per run (10)")
+    add("--seconds", metavar="S", type=whole_seconds, default=10, help="simulated time per run (10)")
     first_seed.add_argument("--seed", metavar="N", type=int, help="the first seed (0)")
     first_seed.add_argument("--fresh", action="store_true", help="begin with a random seed")
     add("--nodes", metavar="N", type=int, choices=range(1, 8), help="nodes per cluster (1 to 7)")
     add("--only", metavar="FAULT,…", help="inject only these faults; `none` injects no faults")
     add("--jobs", metavar="N", type=positive, default=1, help="parallel runs (1)")
     add("--stop-after", metavar="N", type=positive, default=1, help="stop after N violations (1)")
+
+
+def _wait_s(text: str) -> float:
+    """Parse a limit on a wait. It needs a unit: `5` could mean seconds or milliseconds."""
+    return time_s(text, 86_400)

@@ -1,31 +1,18 @@
-"""`smtpraft dkim`: the keys that the cluster stores. `dkim new` writes a key file, for running from files."""
+"""`smtpraft dkim list`, `rotate` and `withdraw`: the keys that the cluster stores. The node does the work."""
 
 from __future__ import annotations
 
-import contextlib
-import os
 import sys
 import time
 from argparse import Namespace
-from base64 import b64encode
-from pathlib import Path
 from typing import Any
 
-from smtpraft.cli.secrets.requests import on_socket, result_of
-from smtpraft.client import local_node
+from smtpraft.cli.secrets.requests import result_of
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, show, show_rows
-from smtpraft.config import ConfigError, DkimKeySettings
-from smtpraft.control.editing import as_toml
+from smtpraft.client.output import show, show_rows
 from smtpraft.dnscheck.record import in_zone
-from smtpraft.protocols.dkim.keys import read_keys
-from smtpraft.protocols.mail.mailbox import canonical_domain
-from smtpraft.settings.document.files import was_adopted
-from smtpraft.settings.loading import key_name_problems
-from smtpraft.settings.values import SECONDS, value_of
-from smtpraft.setup.provision.keys import KEY_GROUP, new_dkim_key, share_with_unit, write_private
-from smtpraft.setup.provision.plan import KEYS
+from smtpraft.runtime.time_units import EXAMPLES, UNIT_S, seconds_in
 
 _Key = dict[str, Any]
 
@@ -46,14 +33,13 @@ def rotate(client: ApiClient, arguments: Namespace) -> int:
     """Make a domain's next key, or show the rotation that is under way."""
     body: dict[str, Any] = {"domain": arguments.domain, "now": arguments.now}
     if arguments.wait is not None:
-        try:
-            body["wait_s"] = value_of("wait_s", arguments.wait, float)
-        except ValueError as error:
-            raise CommandError(Exit.USAGE, f"--wait: {error}") from None
+        body["wait_s"] = seconds_in(arguments.wait, needs_unit=False)
+        if body["wait_s"] is None:
+            raise CommandError(Exit.USAGE, f"--wait {arguments.wait!r}: write seconds, or a time such as {EXAMPLES}")
     result = result_of(client.request_once("POST", "/v1/dkim/rotate", body))
     keys = result["keys"]
     if arguments.now:
-        return show(arguments.write_out, result, *_signs_now(keys))
+        return show(arguments.write_out, result, *signs_now(keys))
     domain, waiting = keys[0]["domain"], _having(keys, "next")
     if missing := [key for key in waiting if key["signs_at"] is None]:
         lines = [f"Publish in the zone of {domain}:", *_records(missing)]
@@ -83,93 +69,8 @@ def withdraw(client: ApiClient, arguments: Namespace) -> int:
     return show(arguments.write_out, result, *lines)
 
 
-def import_key(client: ApiClient, arguments: Namespace) -> int:
-    """Store the private key of a file in the cluster, and sign with it."""
-    client = on_socket(client)
-    try:
-        (key,), warnings = read_keys([DkimKeySettings(arguments.domain, arguments.selector, arguments.file)])
-    except ConfigError as error:
-        raise CommandError(Exit.DATA, str(error).removeprefix("dkim.keys: ")) from None
-    for warning in warnings:
-        print(f"smtpraft: {warning.removeprefix('dkim.keys: ')}", file=sys.stderr)
-    body: Json = {"domain": key.domain, "selector": key.selector, "pem": b64encode(key.pem).decode()}
-    result = result_of(client.request("POST", "/v1/dkim/import", body))
-    return show(arguments.write_out, result, *_signs_now(result["keys"]), f"No node needs {arguments.file}.")
-
-
-def new(arguments: Namespace) -> int:
-    """Write a new key file; print the DNS record to publish and the setting to add."""
-    if "" in (arguments.out, arguments.selector):
-        raise CommandError(Exit.USAGE, "--out and --selector cannot be empty: give a value, or leave the option out")
-    domain = canonical_domain(arguments.domain)
-    selector = arguments.selector or ("ed1" if arguments.ed25519 else "s1")
-    path = Path(arguments.out or local_node.ETC / KEYS / f"dkim-{domain}-{selector}.pem")
-    setting = DkimKeySettings(domain, selector, os.path.abspath(path))
-    if problems := list(key_name_problems(setting)):
-        raise CommandError(Exit.USAGE, *problems)
-    pem, record = new_dkim_key(ed25519=arguments.ed25519)
-    try:
-        (write_private if arguments.out else _write_with_link)(path, pem)
-    except FileExistsError as error:
-        there = error.filename2 or error.filename
-        raise CommandError(
-            Exit.CONFIG, f"{there} already exists and was not changed; for another key choose another --selector"
-        ) from None
-    except OSError as error:
-        advice = "; name a file in a directory of yours: --out FILE" if isinstance(error, PermissionError) else ""
-        raise CommandError(Exit.CONFIG, f"{path}: {error.strerror}{advice}") from None
-    readers = f"this user and the group {KEY_GROUP}" if share_with_unit(path) else "this user"
-    name = f"{selector}._domainkey.{domain}"
-    keys = as_toml([{"domain": domain, "selector": selector, "key_file": setting.key_file}])
-    if _has_document():
-        print(
-            "smtpraft: this machine's cluster stores its keys, and ignores dkim.keys. Publish the record, then run "
-            f"only `smtpraft dkim import {domain} {path} --selector {selector}`; or use `smtpraft dkim rotate`",
-            file=sys.stderr,
-        )
-    if arguments.write_out == "json":
-        print_json({"key_file": setting.key_file, "name": name, "type": "TXT", "value": record, "keys": keys})
-        return Exit.OK
-    print(f"{path} has a new private key, which only {readers} may read.\n")
-    print(f"1. Publish this record in the zone of {domain}:\n\n{in_zone(name, 'TXT', record)}\n")
-    print("2. Copy the file to the same path on every node. The user that the node runs as must be able to read it.")
-    if Path(setting.key_file).is_relative_to(local_node.ETC / KEYS):
-        print("   Under smtpraft@.service, step 4 sees to that.\n")
-    else:
-        print(f"   Under smtpraft@.service: chgrp {KEY_GROUP} FILE; chmod 640 FILE\n")
-    print("3. Once the record is published, add the key to the configuration of every node, beside any others:\n")
-    print(f"[dkim]\nkeys = {keys}\n")
-    print("4. Run `smtpraft reload` on each machine.")
-    return Exit.OK
-
-
-def _has_document() -> bool:
-    """True if a node of this machine runs under a document."""
-    with contextlib.suppress(CommandError):
-        return any(was_adopted(node.setting("node.data_dir")) for node in local_node.local_nodes(None, os.environ))
-    return False
-
-
-def _write_with_link(path: Path, pem: bytes) -> None:
-    """Create a key file in the folder of keys, and a link to it one level up: settings and scripts name both paths.
-
-    Raises:
-        OSError: either exists already, or cannot be written. Neither was created.
-    """
-    link = local_node.ETC / path.name
-    local_node.ETC.mkdir(mode=0o755, exist_ok=True)
-    with contextlib.suppress(FileExistsError):
-        path.parent.mkdir(mode=0o755)
-        share_with_unit(path.parent)
-    write_private(path, pem)
-    try:
-        link.symlink_to(path.relative_to(local_node.ETC))
-    except OSError:
-        path.unlink()
-        raise
-
-
-def _signs_now(keys: list[_Key]) -> list[str]:
+def signs_now(keys: list[_Key]) -> list[str]:
+    """Return the lines that name the signing keys of a domain, and their records."""
     signing = _having(keys, "signing")
     return [
         f"Mail is now signed with {_names(signing)}. Receivers need in the zone of {keys[0]['domain']}:",
@@ -193,8 +94,8 @@ def _note(key: _Key) -> str:
 def _condition(key: _Key) -> str:
     if not (wait_s := key["wait_s"]):
         return "as soon as DNS shows the record"
-    unit = next((unit for unit in ("d", "h", "min") if wait_s % SECONDS[unit] == 0), "s")
-    return f"once DNS has shown the record for {wait_s / SECONDS[unit]:g} {unit}"
+    unit = next((unit for unit in ("d", "h", "min") if wait_s % UNIT_S[unit] == 0), "s")
+    return f"once DNS has shown the record for {wait_s / UNIT_S[unit]:g} {unit}"
 
 
 def _having(keys: list[_Key], state: str) -> list[_Key]:

@@ -1,4 +1,4 @@
-"""`smtpraft config check` and `config show`."""
+"""`smtpraft config show`, and the files that it and `config check` are about."""
 
 from __future__ import annotations
 
@@ -8,44 +8,18 @@ from argparse import Namespace
 
 import msgspec
 
-from smtpraft.cli.checks.settings import review
-from smtpraft.cli.checks.upgrade import upgrade_steps
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings import remote
-from smtpraft.cli.settings.effective import alias_doubts, in_effect
+from smtpraft.cli.settings.effective import in_effect
 from smtpraft.client import local_node
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable, write_content
-from smtpraft.config import SETTINGS, configured_filters
+from smtpraft.config import SETTINGS
 from smtpraft.control.editing import as_toml
 from smtpraft.settings.loading import load_or_fail
 
 
-def check(arguments: Namespace) -> int:
-    """Report whether a node could start with a configuration file and the current environment.
-
-    Without a file, check every node's file in /etc/smtpraft.
-    """
-    paths = _paths(arguments)
-    all_problems: list[str] = []
-    all_warnings: list[str] = []
-    for path in paths:
-        name, problems, warnings = _check_one(path)
-        if len(paths) > 1:
-            problems, warnings = ([_in_file(name, text) for text in texts] for texts in (problems, warnings))
-        all_problems += problems
-        all_warnings += warnings
-        if arguments.write_out != "json":
-            for text in (*problems, *(f"warning: {warning}" for warning in warnings)):
-                print(f"smtpraft: {printable(text)}", file=sys.stderr)
-            if not problems:
-                print(f"{name}: OK")
-    if arguments.write_out == "json":
-        print_json({"ok": not all_problems, "problems": all_problems, "warnings": all_warnings})
-    return Exit.CONFIG if all_problems else Exit.OK
-
-
-def _paths(arguments: Namespace) -> list[str | None]:
+def config_paths(arguments: Namespace) -> list[str | None]:
     """Return the configuration files that the command is about; [None] if there is none.
 
     Raises:
@@ -62,30 +36,6 @@ def _paths(arguments: Namespace) -> list[str | None]:
     return [None]
 
 
-def _check_one(path: str | None) -> tuple[str, list[str], list[str]]:
-    """Return the name of a configuration, its errors and its warnings."""
-    found = review(path)
-    problems = [*found.mistakes, *found.problems]
-    warnings = [*found.warnings, *found.choices, *found.certificate_doubts, *found.unit_doubts, *found.settings.ignored]
-    if found.settings.unknown:
-        warnings.append(f"only the node's own settings were checked: {found.settings.unknown}")
-    elif not problems:
-        warnings += [*alias_doubts(found.loaded), *upgrade_steps(found.loaded)]
-    if not found.loaded.path and set(found.loaded.sources.values()) == {"default"}:
-        warnings.append(f"no file was checked: none is in {local_node.ETC}; name one: smtpraft config check FILE")
-    if configured_filters(found.loaded.config.smtp):
-        from smtpraft.policy.filters.probe import probe_filters
-
-        failures, doubtful = probe_filters(found.loaded.config)
-        problems += failures
-        warnings += doubtful
-    return found.loaded.path or "the defaults", problems, warnings
-
-
-def _in_file(name: str, text: str) -> str:
-    return text if text.startswith(name) else f"{name}: {text}"
-
-
 def show(arguments: Namespace) -> int:
     """Print the settings that are set explicitly, or with `--effective` all settings and the source of each."""
     style, effective = arguments.write_out, arguments.effective
@@ -94,7 +44,7 @@ def show(arguments: Namespace) -> int:
         raise CommandError(Exit.USAGE, "--effective needs a node's file: name one, or leave out --endpoints")
     if arguments.document or arguments.revision or is_remote:
         return _show_document(arguments)
-    path, *others = _paths(arguments)
+    path, *others = config_paths(arguments)
     if others:
         print(f"smtpraft: this is {path}; name another file of {local_node.ETC} to see that", file=sys.stderr)
     options = Namespace(**vars(arguments) | {"config": path})
@@ -135,7 +85,9 @@ def show(arguments: Namespace) -> int:
 
 
 def _show_document(arguments: Namespace) -> int:
-    client = client_of(Namespace(**vars(arguments) | {"config": _paths(arguments)[0]}) if arguments.file else arguments)
+    client = client_of(
+        Namespace(**vars(arguments) | {"config": config_paths(arguments)[0]}) if arguments.file else arguments
+    )
     document = (
         remote.revision(client, arguments.revision)
         if arguments.revision

@@ -14,8 +14,8 @@ from smtpraft.policy.limits.interface import OVER_LIMIT
 from smtpraft.policy.limits.node import NodeLimits
 from smtpraft.policy.logins.conversation import LoginResult, Step
 from smtpraft.policy.logins.disabled import DisabledLogins
-from smtpraft.policy.logins.node import CLUSTER
 from smtpraft.policy.logins.sasl import with_domain
+from smtpraft.policy.logins.users_setting import CLUSTER
 from smtpraft.protocols.mail.mailbox import canonical_address
 from smtpraft.protocols.mail.mailboxstate import THIS_NODE, MailboxState, Requester
 from smtpraft.spool.recordclient import Records

@@ -19,7 +19,8 @@ from smtpraft.delivery.loops import returned_mail
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
 from smtpraft.delivery.tls.requirements import Check, Use
 from smtpraft.node.explain.dryrun import DryCommand, DryRun, filters_for
-from smtpraft.policy.rules.rule import ACTIONS, LIMITS, RECIPIENT_CHECKS
+from smtpraft.policy.rules.form import LIMITS
+from smtpraft.policy.rules.rule import ACTIONS, RECIPIENT_CHECKS
 from smtpraft.protocols.mail import header
 from smtpraft.smtp.state import Client
 

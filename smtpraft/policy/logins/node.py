@@ -5,10 +5,9 @@ from __future__ import annotations
 import ipaddress
 import logging
 from collections.abc import Callable, Sequence
-from typing import Final
 
 from smtpraft.cluster.base.clock import passed_s
-from smtpraft.config import Config, ConfigError
+from smtpraft.config import Config
 from smtpraft.policy.logins.bans import Bans
 from smtpraft.policy.logins.cluster import ClusterLogins
 from smtpraft.policy.logins.disabled import DisabledLogins, EnabledOnly
@@ -18,16 +17,12 @@ from smtpraft.policy.logins.failed_logins import FailedLogins
 from smtpraft.policy.logins.hashing import Hashing
 from smtpraft.policy.logins.passwords import NoArgon2, check_argon2
 from smtpraft.policy.logins.users import Users
+from smtpraft.policy.logins.users_setting import DOVECOT, parse_users
 from smtpraft.protocols.mail.mailbox import canonical_domain
-from smtpraft.runtime.addresses import parse_address
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger("smtpraft.logins.node")
-
-CLUSTER: Final = "cluster"
-_DOVECOT: Final = "dovecot:"
-_FORMS: Final = '"dovecot:/run/dovecot/auth-client" or "dovecot:host:port"'
 
 
 class NodeLogins:
@@ -69,7 +64,7 @@ class NodeLogins:
         self._home = self._default_domain or domains[0]
         self._domains = frozenset(map(canonical_domain, domains))
         places = parse_users(config.auth.users)
-        elsewhere = ", ".join(f"{_DOVECOT}{place}" for place in places)
+        elsewhere = ", ".join(f"{DOVECOT}{place}" for place in places)
         if elsewhere != self.elsewhere:
             self.elsewhere = elsewhere
             self._use_backend(places)
@@ -117,40 +112,3 @@ class NodeLogins:
         if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
             address = address.ipv4_mapped
         return address.is_loopback or any(address in network for network in self._networks)
-
-
-def parse_users(users: str | Sequence[str]) -> tuple[Place, ...]:
-    """Parse `auth.users`. Return the Dovecot servers in order; none for the cluster's own accounts.
-
-    Raises:
-        ConfigError: the value is invalid.
-    """
-    if users == CLUSTER:
-        return ()
-    places: list[Place] = []
-    for text in [users] if isinstance(users, str) else users:
-        place = _place(text)
-        if place is None and isinstance(users, str):
-            raise ConfigError(f'auth.users = {text!r}: must be "cluster", {_FORMS}')
-        if place is None:
-            raise ConfigError(f"auth.users: {text!r} is not a Dovecot server: each entry of a list must be {_FORMS}")
-        if place in places:
-            raise ConfigError(f"auth.users: {text!r} is listed twice: name each Dovecot server once")
-        places.append(place)
-    if not places:
-        raise ConfigError(f'auth.users = []: must be "cluster", or one or more of {_FORMS}')
-    return tuple(places)
-
-
-def _place(text: str) -> Place | None:
-    """Return the socket path or TCP address in `dovecot:…`; None if `text` has another form."""
-    place = text.removeprefix(_DOVECOT)
-    if place == text:
-        return None
-    if place.startswith("/"):
-        return place
-    try:
-        address = parse_address(place)
-    except ValueError:
-        return None
-    return address if address.port and "," not in address.host else None

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
+from smtpraft.policy.rules.form import SKIP_NOTHING
 from smtpraft.policy.rules.header import header_text, with_author
 from smtpraft.policy.rules.patterns import NULL_SENDER
-from smtpraft.policy.rules.rule import RECIPIENT_CHECKS, REPUTATION_CHECKS, SKIP_NOTHING, MailRule
+from smtpraft.policy.rules.rule import RECIPIENT_CHECKS, REPUTATION_CHECKS, MailRule
 from smtpraft.policy.rules.table import ALLOWING, RuleTable
 from smtpraft.policy.rules.targets import NoAddress
 from smtpraft.protocols.mail.header import fields

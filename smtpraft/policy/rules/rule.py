@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 
 from smtpraft.config import RuleSettings, SmtpSettings
 from smtpraft.policy.rules.expressions import TABLE_CLASSES_MAX, Expression, TableRoom, TableTooLarge, class_cost
+from smtpraft.policy.rules.form import LIMITS, PATTERNS_MAX, RULES_MAX, SKIP_NOTHING, TOO_MANY
 from smtpraft.policy.rules.patterns import (
     AT_DOT,
     CONDITIONS,
@@ -32,21 +33,16 @@ from smtpraft.policy.rules.patterns import (
 from smtpraft.policy.rules.targets import AddressTemplate
 from smtpraft.protocols.mail.header import NAME
 
-RULES_MAX: Final = 5000
-PATTERNS_MAX: Final = 100_000
-TOO_MANY: Final = f"at most {RULES_MAX} rules and {PATTERNS_MAX} patterns; put addresses into a `smtpraft list`"
 NAME_CHARS_MAX: Final = 64
 REASON_CHARS_MAX: Final = 200
 LIMIT_MAX: Final = 100_000_000
 
-SKIP_NOTHING: Final = "nothing"
 REPUTATION_CHECKS: Final = frozenset({"greylist", "blocklists"})
 """What `postmaster`, `abuse` and the list `allow` skip."""
 RECIPIENT_CHECKS: Final = REPUTATION_CHECKS | {"limits"}
 """The checks that one recipient may skip and another not."""
 BUILT_IN_CHECKS: Final = RECIPIENT_CHECKS | {"sender_checks", "sender_domain_check"}
 
-LIMITS: Final = ("recipients_per_hour", "recipients_per_day")
 OWN_CLIENT_ACTIONS: Final = ("set_sender", "set_from")
 _MESSAGE_ACTIONS: Final = (*OWN_CLIENT_ACTIONS, "remove_headers", "add_header")
 ACTIONS: Final = ("refuse", "discard", "quarantine", "skip", *LIMITS, "copy_to", "set_recipient", *_MESSAGE_ACTIONS)

@@ -22,6 +22,7 @@ import ssl
 from collections.abc import Callable, Iterable
 from typing import Any, Final, cast
 
+from smtpraft.protocols.tls.reasons import reason_of as reason_of
 from smtpraft.protocols.tls.threads import HandshakeThreads
 from smtpraft.runtime import sockets
 from smtpraft.runtime.turns import LoopBudget
@@ -42,11 +43,6 @@ Agreed = Callable[[Exception | None], None]
 def shared_buffer() -> memoryview:
     """Return a receive buffer that all TLS layers of one event loop can share."""
     return memoryview(bytearray(RECEIVED_BYTES_MAX))
-
-
-def reason_of(error: Exception) -> str:
-    """Return OpenSSL's reason for an error in lower case. `wrong version number` means the peer does not speak TLS."""
-    return (getattr(error, "reason", None) or str(error)).replace("_", " ").lower()
 
 
 class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):

@@ -9,7 +9,7 @@ from msgspec import msgpack
 
 from smtpraft.control.domains import DomainEdit, EditedDocument
 from smtpraft.runtime.child import receive_request, run_as_child, send_reply
-from smtpraft.settings.document import edits
+from smtpraft.settings.document.domain_edits import destinations, parse_store, with_domain, without_domain
 
 
 def serve(channel: socket.socket) -> None:
@@ -21,9 +21,9 @@ def edited(edit: DomainEdit) -> EditedDocument:
     """Return the new text, or why there is none."""
     try:
         if edit.removes:
-            return EditedDocument(edits.without_domain(edit.text, edit.domain, force=edit.force))
-        text = edits.with_domain(edit.text, edit.domain, [edits.parse_store(url) for url in edit.mailboxes])
-        return EditedDocument(text, edits.destinations(text)[edit.domain])
+            return EditedDocument(without_domain(edit.text, edit.domain, force=edit.force))
+        text = with_domain(edit.text, edit.domain, [parse_store(url) for url in edit.mailboxes])
+        return EditedDocument(text, destinations(text)[edit.domain])
     except ValueError as error:
         return EditedDocument(refusal=str(error))
 

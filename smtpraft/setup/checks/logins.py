@@ -25,7 +25,7 @@ from smtpraft.policy.logins.dovecot_link import (
     open_link,
 )
 from smtpraft.policy.logins.dovecot_servers import FAILOVER_S, OFFERED
-from smtpraft.policy.logins.node import parse_users
+from smtpraft.policy.logins.users_setting import parse_users
 from smtpraft.protocols.mail.mailbox import split
 from smtpraft.setup.checks.envelopes import own_sender
 from smtpraft.setup.checks.ports import TIMEOUTS

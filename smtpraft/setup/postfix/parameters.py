@@ -15,6 +15,7 @@ from typing import Final
 
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.runtime.keyfiles.files import UnusableFile
+from smtpraft.runtime.time_units import UNIT_S
 from smtpraft.setup.postfix.folder import ORIGINAL, Folder
 from smtpraft.setup.postfix.report import Harmless, Report
 from smtpraft.setup.postfix.syntax import BadValue, expand, ungrouped, words
@@ -68,7 +69,6 @@ DEFAULTS: Final = {
 
 _EMPTY: Final = re.compile(r"stress|relayhost|mynetworks|\w+_(maps|checks|restrictions|milters|file|level)")
 _SETTING: Final = re.compile(r"([^\s=]+)\s*=\s*(.*)", re.DOTALL)
-_UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 _PORTS: Final = {"smtp": 25, "lmtp": 24, "submission": 587, "smtps": 465, "submissions": 465, "ssmtp": 465}
 
 
@@ -125,7 +125,7 @@ class Parameters:
         found = re.fullmatch(r"([0-9]{1,18})([smhdw]?)" if unit else r"([0-9]{1,18})()", text)
         if text and not found:
             self.report.different(self.where(name), "the value is not a number; correct it and run again")
-        return int(found[1]) * _UNITS_S.get(found[2] or unit, 1) if found else None
+        return int(found[1]) * int(UNIT_S.get(found[2] or unit, 1)) if found else None
 
     def _top_value(self, name: str, *, is_taken: bool) -> str:
         try:

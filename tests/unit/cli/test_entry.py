@@ -139,7 +139,7 @@ def test_an_invalid_timeout_exits_with_64(text: str, capsys: pytest.CaptureFixtu
     with pytest.raises(SystemExit) as caught:
         main(["status", "--command-timeout", text])
     assert caught.value.code == 64
-    assert "is not a number of seconds" in capsys.readouterr().err
+    assert f"--command-timeout: {text!r} is " in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("content", [b"", b"two words of it", b"two\nlines", b"\xff" * 20])

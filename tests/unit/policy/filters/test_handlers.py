@@ -15,7 +15,7 @@ import pytest
 from aiosmtpd.smtp import SMTP, Envelope, Session
 from msgspec.structs import replace
 
-from smtpraft.cli.settings.inspection import check
+from smtpraft.cli.settings.check import check
 from smtpraft.config import FilterSettings, parse_milter
 from smtpraft.policy.filters.frames import FILTER_FAILED, DataStep, MailStep, RcptStep
 from smtpraft.policy.filters.handlers import HandlerFilter, load_handler

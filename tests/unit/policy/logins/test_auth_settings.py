@@ -8,7 +8,8 @@ from smtpraft.config import AuthSettings, Config, SmtpSettings
 from smtpraft.policy.logins import users
 from smtpraft.policy.logins.conversation import LoginResult
 from smtpraft.policy.logins.failed_logins import A_MINUTE
-from smtpraft.policy.logins.node import NodeLogins, parse_users
+from smtpraft.policy.logins.node import NodeLogins
+from smtpraft.policy.logins.users_setting import parse_users
 from smtpraft.runtime.addresses import Address
 from smtpraft.settings.loading import examine, load
 from tests.rig.parts.records import Site

@@ -10,10 +10,10 @@ import pytest
 from smtpraft.config import Config, ConfigError, RuleSettings, SmtpSettings
 from smtpraft.control import editing
 from smtpraft.delivery.routes import Routes
-from smtpraft.features import Feature
 from smtpraft.policy.rules import expressions
 from smtpraft.policy.rules.flaws import rule_flaws
-from smtpraft.policy.rules.rule import RULES_MAX, rule_problems
+from smtpraft.policy.rules.form import RULES_MAX
+from smtpraft.policy.rules.rule import rule_problems
 from smtpraft.policy.rules.table import table_of
 from smtpraft.settings.advice import advise
 from smtpraft.settings.document.edits import with_items, with_value, without_items
@@ -167,14 +167,6 @@ def test_commas_separate_patterns_unless_they_may_belong_to_one() -> None:
     assert (rule.sender, rule.listener) == (["a@x.example", "@y.example"], [25, 587])
     assert rule.remove_headers == ["X-A", "X-B"]
     assert [len(each) for each in (rule.header, rule.not_sender, rule.helo, rule.add_header)] == [1] * 4
-
-
-@pytest.mark.parametrize("rule", ["tls = true" + HOLD, 'sender = "a@"\ndiscard = true', 'not_spf = "pass"' + HOLD])
-def test_a_document_has_the_newer_keys_only_once_all_members_know_them(rule: str) -> None:
-    text = f"[smtp]\nsender_checks = true\n{FIRST}[[rules]]\n{rule}\n"
-    assert with_document(Config(), text, level=Feature.RULE_ADDITIONS).smtp.rules[0] == RULE
-    with pytest.raises(ConfigError, match="finish the upgrade first"):
-        with_document(Config(), text, level=Feature.RULE_ADDITIONS - 1)
 
 
 def test_patterns_about_text_that_fitted_as_bytes_still_load(monkeypatch: pytest.MonkeyPatch) -> None:

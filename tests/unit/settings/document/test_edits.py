@@ -10,7 +10,7 @@ from smtpraft.cli.entry import main
 from smtpraft.cli.settings.adoption import document_of
 from smtpraft.config import Config, RouteSettings
 from smtpraft.control.editing import set_value, written
-from smtpraft.settings.document import edits
+from smtpraft.settings.document import domain_edits, edits
 from smtpraft.settings.document.edits import DOMAINS, ROUTES
 from smtpraft.settings.loading import load, with_document
 
@@ -88,10 +88,10 @@ def test_a_route_is_replaced_or_removed_only_if_that_was_meant() -> None:
 )
 def test_a_new_domain_gets_the_route_it_needs(domains: str, routes: str, mailboxes: list[str], result: str) -> None:
     before = document(domains, routes)
-    text = edits.with_domain(before, "n.b.org", mailboxes)
+    text = domain_edits.with_domain(before, "n.b.org", mailboxes)
     assert (written(text, DOMAINS), routes_in(text)) == ([*domains.split(), "n.b.org"], result)
-    assert edits.with_domain(text, "n.b.org", mailboxes) == text
-    assert with_document(Config(), edits.without_domain(text, "n.b.org")) == with_document(Config(), before)
+    assert domain_edits.with_domain(text, "n.b.org", mailboxes) == text
+    assert with_document(Config(), domain_edits.without_domain(text, "n.b.org")) == with_document(Config(), before)
 
 
 @pytest.mark.parametrize(
@@ -106,29 +106,29 @@ def test_a_new_domain_gets_the_route_it_needs(domains: str, routes: str, mailbox
 )
 def test_a_mail_store_is_never_guessed(domains: str, routes: str, mailboxes: list[str], why: str) -> None:
     with pytest.raises(ValueError, match=why):
-        edits.with_domain(document(domains, routes), "n.org", mailboxes)
+        domain_edits.with_domain(document(domains, routes), "n.org", mailboxes)
 
 
 def test_a_new_domain_reaches_a_known_store_with_its_tls() -> None:
     text = set_value(document("a.org", ""), ROUTES, [RouteSettings("a.org", "lmtp://a", tls="required")])
     for mailboxes in ([], ["lmtp://a"]):
-        assert written(edits.with_domain(text, "n.org", mailboxes), ROUTES)[1]["tls"] == "required"
+        assert written(domain_edits.with_domain(text, "n.org", mailboxes), ROUTES)[1]["tls"] == "required"
 
 
 @pytest.mark.parametrize(
     ("store", "before", "after"), [("smtp://n", "auto", "known"), ("smtp://n", "any", "any"), ("n", "auto", "auto")]
 )
 def test_a_new_smtp_store_is_asked_for_its_recipients(store: str, before: str, after: str) -> None:
-    text = set_value(document("a.org", "a.org=lmtp://a"), edits.RECIPIENTS, before)
-    assert written(edits.with_domain(text, "n.org", [store]), edits.RECIPIENTS) == after
+    text = set_value(document("a.org", "a.org=lmtp://a"), domain_edits.RECIPIENTS, before)
+    assert written(domain_edits.with_domain(text, "n.org", [store]), domain_edits.RECIPIENTS) == after
 
 
 def test_removing_a_domain_redirects_no_other_mail() -> None:
     text = document("a.org", "far.org=smtp://f *=mx:")
-    assert edits.without_domain(text, "far.org") == text
-    assert routes_in(edits.without_domain(document("a.org", "a.org=lmtp://a"), "a.org")) == ""
+    assert domain_edits.without_domain(text, "far.org") == text
+    assert routes_in(domain_edits.without_domain(document("a.org", "a.org=lmtp://a"), "a.org")) == ""
     with pytest.raises(ValueError, match="is the postmaster"):
-        edits.without_domain(set_value(text, "smtp.postmaster", "ann@A.org"), "a.org")
+        domain_edits.without_domain(set_value(text, "smtp.postmaster", "ann@A.org"), "a.org")
 
 
 def test_the_first_document_has_the_environment_and_a_name_for_each_password(tmp_path: Path) -> None:
