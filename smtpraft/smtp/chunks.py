@@ -1,25 +1,19 @@
 """Receives content in BDAT chunks (RFC 3030), through the interface of a `ContentReader`.
 
 A chunk is always read to its end, even if it is refused; otherwise the next command could not be found. The content is
-dot-stuffed and fed to a `ContentReader`, followed by a final dot.
-
-Line ends are repaired for every client, as Postfix does: a bare LF becomes CRLF, and a bare CR a space. A chunk has a
-length, so no line end in it can end the message and smuggle in another.
+dot-stuffed and fed to a `ContentReader`, followed by a final dot. So it is repaired exactly as after DATA.
 """
 
 from __future__ import annotations
 
-from smtpraft.smtp.scan import ContentReader
-from smtpraft.smtp.scan.faults import BareOctet
+from smtpraft.smtp.scanner import ContentReader
 
 
 class Chunks:
     """The chunks of one message. Call `begin` for each chunk, then `feed` until it returns True."""
 
-    def __init__(self, size_max_bytes: int, buffer: memoryview) -> None:
-        """`buffer` is the shared receive buffer. `filled` copies out of it at once."""
-        self._reader = ContentReader(size_max_bytes, True)
-        self._buffer = buffer
+    def __init__(self, size_max_bytes: int) -> None:
+        self._reader = ContentReader(size_max_bytes)
         self._left = 0
         self._line_end = b""
         """The trailing CR or LF of the text so far. It is held back, because the final dot brings its own CRLF."""
@@ -27,8 +21,6 @@ class Chunks:
         self.is_last = False
         self.refusal = ""
         """The reply to the chunk if the transaction cannot have a message; otherwise empty."""
-        self.has_nul = False
-        """True if the content was discarded because it has a NUL."""
         self.rest = b""
         """The input after the chunk: the client's next commands."""
 
@@ -66,22 +58,12 @@ class Chunks:
         if self.rest:
             data = data[: self._left]
         self._left -= len(data)
-        if not (self.refusal or self.has_nul):
-            try:
-                if data:
-                    self._feed_text(data)
-                if self.is_last and not self._left:
-                    self._reader.feed(b".\r\n" if self._is_empty else b"\r\n.\r\n")
-            except BareOctet:
-                self.has_nul = True
-                self._reader.forget()
+        if not self.refusal:
+            if data:
+                self._feed_text(data)
+            if self.is_last and not self._left:
+                self._reader.feed(b".\r\n" if self._is_empty else b"\r\n.\r\n")
         return not self._left
-
-    def room(self) -> memoryview:
-        return self._buffer
-
-    def filled(self, count: int) -> bool:
-        return self.feed(bytes(self._buffer[:count]))
 
     def forget(self) -> None:
         self._reader.forget()

@@ -1,4 +1,4 @@
-"""Parsers for the arguments of MAIL, RCPT and BDAT. `scan` has already split the input into commands.
+"""Parsers for the arguments of MAIL, RCPT and BDAT. `scanner` has already split the input into commands.
 
 Paths are parsed strictly, by RFC 5321 §4.1.2 and §4.1.3, with the non-ASCII characters of RFC 6531 §3.3. Angle brackets
 are required, source routes are dropped (RFC 5321 §3.3, Appendix C), quoted local parts keep their quotes, and a domain
@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.protocols.mail.mailbox import ATOM, LABEL_CHARACTER, QUOTED_STRING, complete, or_beyond_ascii, repaired
 from smtpraft.smtp.policy import STRANGER, Rights, client_address
-from smtpraft.smtp.scan import plain_path
+from smtpraft.smtp.scanner import plain_path
 
 COMMAND_BYTES_MAX: Final = 510  # RFC 5321 §4.5.3.1.4: 512 octets with the CRLF
 

@@ -20,9 +20,6 @@ from smtpraft.protocols.mail.header import COLON, NAME
 from smtpraft.protocols.mail.mailbox import canonical_domain, split
 from smtpraft.smtp.trace import HEADER_BYTES_SCANNED, scanned_header
 
-FIELDS_BYTES_MAX: Final = 1024
-"""An upper bound for the result of `Completion.fields`: a host name has at most 255 bytes, an address 511."""
-
 _BOM: Final = rb"(?:\xef\xbb\xbf)?"
 _RELEVANT: Final = re.compile(rb"\n%b(date|message-id|from|received|dkim-signature)%b" % (_BOM, COLON))
 # Delivery repairs mbox `From ` lines and a byte order mark only directly below `Received:`, so they stay there.

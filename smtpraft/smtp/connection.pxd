@@ -1,5 +1,6 @@
 from smtpraft.runtime.turns cimport LoopBudget
 from smtpraft.smtp.memory cimport Loan, MemoryBudget
+from smtpraft.smtp.scanner cimport CommandLines
 
 
 cdef class ClientConnection:
@@ -19,7 +20,7 @@ cdef class ClientConnection:
     cdef public object _buffer
     cdef public LoopBudget _turns
     cdef public bytes _unread
-    cdef public object _lines
+    cdef public CommandLines _lines
     cdef public list _replies
     cdef public object _content
     cdef public int _fd
@@ -42,7 +43,7 @@ cdef class ClientConnection:
 
     cdef _greet(self)
     cdef _run_commands(self)
-    cpdef _take_content(self, Py_ssize_t count)
+    cpdef _take_content(self, bytes data)
     cpdef _execute(self, bytes verb, object method, object argument)
     cdef _cancel_pending(self)
     cdef _enter(self, object state)
@@ -50,7 +51,6 @@ cdef class ClientConnection:
     cdef _suspend(self)
     cdef _fail(self, object error)
     cdef _run(self, object step=*, object argument=*)
-    cdef _input_buffer(self)
     cdef _take_input(self, Py_ssize_t nbytes)
     cdef bint _yields_turn(self, Py_ssize_t commands_done) except -1
     cdef _idle(self)

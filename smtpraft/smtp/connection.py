@@ -13,7 +13,7 @@ dot is written in the callback that reports the commit.
 
 A node rarely runs a full garbage collection, so no reference cycle may hold a session or its content.
 
-Content is received directly into the blocks that store it. Commands go through a buffer that all sessions share.
+All input goes through a buffer that all sessions share.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.memory import Request
 from smtpraft.smtp.proxy import Peer
-from smtpraft.smtp.scan import CommandLines, ContentReader
+from smtpraft.smtp.scanner import CommandLines, ContentReader
 from smtpraft.smtp.state import (
     CLOSED,
     COMMAND,
@@ -134,13 +134,8 @@ class ClientConnection:
             return self._buffer
         if self._queues_read:
             return self._buffer[:QUEUED_READ_BYTES]
-        self._turns.begin()  # the read counts too: filling fresh memory costs more than scanning it
-        return self._input_buffer()
-
-    def _input_buffer(self) -> memoryview:
-        """Return the buffer in which `_take_input` expects the next bytes."""
-        content = self._content
-        return self._buffer if content is None or self._state is not CONTENT else content.room()
+        self._turns.begin()  # the read of content counts too
+        return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._state is CLOSED or self._lost:
@@ -158,7 +153,7 @@ class ClientConnection:
     def _take_unread(self) -> None:
         """Process the input that waited for a turn, as if the transport had just received it."""
         while self._unread and not (self._state is CLOSED or self._lost):
-            room = self._input_buffer()
+            room = self._buffer
             count = min(len(room), len(self._unread))
             room[:count] = self._unread[:count]
             self._unread = self._unread[count:]
@@ -167,10 +162,11 @@ class ClientConnection:
             self._take_input(count)
 
     def _take_input(self, nbytes: int) -> None:
+        data = bytes(self._buffer[:nbytes])
         if self._state is CONTENT:
-            self._run(self._take_content, nbytes)
+            self._run(self._take_content, data)
             return
-        self._lines.feed(bytes(self._buffer[:nbytes]))
+        self._lines.feed(data)
         if self._is_busy() or self._writing_paused:
             self._pause_reading()
         else:
@@ -281,7 +277,7 @@ class ClientConnection:
     def _run_commands(self) -> None:
         raise NotImplementedError
 
-    def _take_content(self, count: int) -> None:
+    def _take_content(self, data: bytes) -> None:
         raise NotImplementedError
 
     def _execute(self, verb: bytes, method: Callable[[Any, Any], object], argument: Any) -> None:

@@ -4,7 +4,7 @@
     Idempotency-Key: invoice-7; any-text     invoice-7
     Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=     these bytes; the API decodes them
 
-A sender chooses all of it, so it must grant nothing. `fastpath/_payload.pxi` repeats `_PLAIN_FROM`.
+A sender chooses all of it, so it must grant nothing.
 """
 
 from __future__ import annotations

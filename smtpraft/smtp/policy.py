@@ -75,7 +75,7 @@ class Rights(NamedTuple):
     name_routes: bool = False
     """Use `@`, `%` and `!` in a local part. The next server may read them as a route and send the mail on."""
     loose_syntax: bool = False
-    """Send malformed addresses, bare LF line ends and no valid HELO, as devices and old programs do."""
+    """Send malformed addresses and no valid HELO, as devices and old programs do."""
     home_domain: str = ""
     """The domain that `loose_syntax` appends to an address without one."""
 

@@ -21,23 +21,18 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from smtpraft.cluster.commands.lane import COMPILED as LANE_COMPILED
-from smtpraft.cluster.commands.lane import Lane
-from smtpraft.cluster.commands.proposals import ASK_AFTER_S
-from smtpraft.config import ENGINE_AIOSMTPD, ListenerRole, SmtpSettings, parse_listener
+from smtpraft.config import ListenerRole, SmtpSettings, parse_listener
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.runtime.addresses import Address
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.admission import Counts, LocalCounts
-from smtpraft.smtp.fastpath import Front, FrontProtocol
 from smtpraft.smtp.gate import GateView
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.policy import MemberDomains, client_address
 from smtpraft.smtp.proxy import Peer, ProxyGate
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.session import SessionProtocol
-from smtpraft.spool.client import SpoolClient
 
 log = logging.getLogger(__name__)
 
@@ -74,8 +69,6 @@ class SmtpServer:
         self._listeners: list[asyncio.Server] = []
         self._gates: set[ProxyGate] = set()
         self._tasks = Tasks(log, vital=True)
-        self._lane: Lane | None = None
-        self._queue: SpoolClient | None = None
         self.configure(settings, keys, certificates)
 
     def configure(
@@ -94,7 +87,6 @@ class SmtpServer:
         self.host.configure(settings, keys, certificates, keeps_filters=keeps_filters)
         self._balancers = [ipaddress.ip_network(text) for text in settings.proxy_protocol]
         self._without_proxy = {name for name in self._names if _is_without_proxy(settings, name)}
-        self._renew_front()
         if self.is_listening and not self.host.draining:
             self.host.start_filters()
 
@@ -109,15 +101,6 @@ class SmtpServer:
     def use_member_domains(self, domains: MemberDomains) -> None:
         """Defer the mail that only the domains or terms of other members allow."""
         self.host.use_member_domains(domains)
-
-    def use_lane(self, lane: Lane, queue: SpoolClient) -> None:
-        """Let the fast path propose messages through `lane` and announce their commits to `queue`.
-
-        Call it once, before `start`.
-        """
-        if LANE_COMPILED:
-            self._lane, self._queue = lane, queue
-            self._renew_front()
 
     @property
     def settings(self) -> SmtpSettings:
@@ -158,11 +141,9 @@ class SmtpServer:
         self._tasks.start(self._sweep(), "smtp-timeouts")
         log.info("listening addresses=%s", ",".join(f"{host}:{port}" for host, port in self.addresses))
 
-    def session(self, loop: asyncio.AbstractEventLoop) -> SessionProtocol | FrontProtocol:
+    def session(self, loop: asyncio.AbstractEventLoop) -> SessionProtocol:
         """Return a new session, for a transport to connect to."""
-        if self.host.front is None:
-            return SessionProtocol(self.host, loop)
-        return FrontProtocol(self.host, loop, self.host.front)
+        return SessionProtocol(self.host, loop)
 
     async def drain(self, timeout_s: float) -> None:
         """Stop listening, close idle sessions, and wait up to `timeout_s` for the open transactions."""
@@ -186,12 +167,6 @@ class SmtpServer:
         if self.host.tls is not None:
             self.host.tls.close()
         await asyncio.sleep(0)  # the transports close in the next pass of the loop
-
-    def _renew_front(self) -> None:
-        settings = self.host.settings
-        # The lane notices a late commit only after `ASK_AFTER_S`, so it cannot enforce a shorter deadline.
-        is_usable = settings.engine != ENGINE_AIOSMTPD and settings.commit_timeout_s >= ASK_AFTER_S
-        self.host.front = Front(self.host, self._lane, self._queue) if Front is not None and is_usable else None
 
     def _accept(self, listener: str) -> asyncio.BaseProtocol:
         """Return the protocol for a new connection to `listener`."""

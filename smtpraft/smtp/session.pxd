@@ -20,7 +20,7 @@ cdef class SmtpSession(ClientConnection):
     cdef _cancel_pending(self)
     cpdef _begin_content(self, bint has_room)
     cpdef _begin_chunk(self, bint has_room)
-    cpdef _take_content(self, Py_ssize_t count)
+    cpdef _take_content(self, bytes data)
     cdef _receive(self, object content, bytes data)
     cdef _reserve_content(self, object content, bint complete)
     cdef _continue_content(self, object content, bint complete)

@@ -29,7 +29,7 @@ _PAIR_BYTES: Final = 7  # MessagePack's headers of an array and two texts
 ENVELOPE_BYTES_MAX: Final = 900 * 1024
 """The limit for the recipients of a message, with their DSN parameters, which must fit into one log entry of 1 MiB.
 
-The rest of the entry is for the other fields, and for the 100 recipients that the fast path may have taken uncounted.
+The rest of the entry is for the other fields.
 """
 _RECIPIENT_OVERHEAD_BYTES: Final = 16  # the lengths and positions that an entry stores with a recipient
 
@@ -273,7 +273,7 @@ class Transaction:
         """The content received by BDAT so far."""
         self.content_ascii = True
         self.in_lane = False
-        """True if the fast path read the whole message, and Python submits it with no signature and no rule."""
+        """True if the message was submitted as one entry, on the fast path (`cluster.commands.lane`)."""
         self.handed_over = False
         """True once the message may be committed. From then on only the cluster's result may be reported."""
         self.size_bytes = 0

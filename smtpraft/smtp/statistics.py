@@ -30,7 +30,7 @@ class SmtpStatistics:
     """The reasons are `total`, `client` (too many from one address), `draining`, `cut-off` and `banned`."""
     messages_received: int = 0
     received_by_listener: Counter[str] = labelled("messages_received", "Messages answered with 250.", "listener")
-    messages_in_lane: int = counter("messages_in_lane", "Messages received on the fast path; none that the node signs.")
+    messages_in_lane: int = counter("messages_in_lane", "Messages received on the fast path: as one entry of the log.")
     recipients_received: int = counter("recipients_received", "Recipients of messages answered with 250.")
     messages_signed: int = counter("messages_signed", "Messages signed (DKIM).")
     signing_failures: int = counter("signing_failures", "Messages left unsigned because of an error; see the log.")

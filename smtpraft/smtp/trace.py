@@ -30,7 +30,7 @@ def transaction_ids(instance: str) -> Callable[[], str]:
     """Return a function that returns a new transaction id at each call: `instance`, a dash and a counter.
 
     A server has one for its lifetime. The ids become `Message-ID:` values, and mail stores drop a message whose
-    value they have seen. The function is composed of builtins, so that the fast path runs no Python frame for it.
+    value they have seen.
     """
     return map(f"{instance}-".__add__, map("%x".__mod__, itertools.count(1))).__next__
 

@@ -578,7 +578,6 @@ class SmtpWorkers:
                 full=lambda: self._sent_state.full,
                 cut_off=lambda: self._sent_state.cut_off,
                 level=lambda: self._sent_state.level,
-                ready_cache_s=0.0,
             ),
             keys=self._keys,
             certificates=self._certificates,

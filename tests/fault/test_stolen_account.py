@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from smtpraft.spool.machine import COMPILED
 from tests.rig.cluster.accounts import HOME, Accounts, open_accounts
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.nodes import RigNode
@@ -90,12 +89,6 @@ async def test_one_command_stops_a_stolen_login(
         async with SmtpClient("127.0.0.1", first.smtp_port) as printer:
             others.append(await send(printer, ANN))
         assert all(stolen + others)
-
-        async def took_the_fast_path() -> bool:
-            return await cluster.metric(third, "smtpraft_messages_in_lane_total") > 0
-
-        if COMPILED:
-            await until(took_the_fast_path)
 
         async def flood(line: SmtpClient) -> None:
             for _ in range(5000):

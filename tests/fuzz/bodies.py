@@ -8,8 +8,8 @@ from typing import Final
 
 from smtpraft.protocols.mail import _fastbody, _purebody
 
-_COMMON: Final = (b"\r\n", b"\r\n", b"\r\n.", b".", b" ", b"\t", b"  ", b" \r\n", b"word")
-_RARE: Final = (b"\r", b"\n", b"\0", b"\n.", b" \r", b"\x80", b"\xff")
+_COMMON: Final = (b"\r\n", b"\r\n", b"\r\n.", b"\r\n..", b".", b" ", b"\t", b"  ", b" \r\n", b"word")
+_RARE: Final = (b"\r", b"\n", b"\0", b"\n.", b"\n..", b"\r\r", b" \r", b"\x80", b"\xff")
 
 
 def text_of(random: Random) -> bytes:
@@ -37,6 +37,8 @@ def check_body(random: Random) -> None:
     for each in (text, text + b"\r\n"):
         assert _fastbody.is_wire_ready(each) == _purebody.is_wire_ready(each), each
     for block in (text, *blocks):
+        assert _fastbody.unstuffed(block) == _purebody.unstuffed(block), block
+        assert _fastbody.find_end(block) == _purebody.find_end(block), block
         begins_line = random.random() < 0.5
         clean = re.sub(rb"\r(?!\n)|(?<!\r)\n|\0", b" ", block)
         wire = re.sub(rb"(?m)^\." if begins_line else rb"(?<=\n)\.", b"..", clean)

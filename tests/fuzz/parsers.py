@@ -63,14 +63,14 @@ from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Found, Kind
 from smtpraft.protocols.mail import lineends, mailbox, mending
 from smtpraft.protocols.tls.certificate import public_key
-from smtpraft.smtp import command, scan, trace
+from smtpraft.smtp import command, trace
 from smtpraft.smtp.checks.idempotency import fingerprint_of
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.completion import completion_of
 from smtpraft.smtp.header_summary import summary_of
 from smtpraft.smtp.policy import STRANGER, Rights
 from smtpraft.smtp.proxy import V2_SIGNATURE, ProxyError, ProxyHeader
-from smtpraft.smtp.scan.faults import COMMAND_BYTES_MAX_EXTENDED, BareOctet
+from smtpraft.smtp.scanner import COMMAND_BYTES_MAX_EXTENDED, CommandLines, ContentReader
 from tests.rig.growth import LETTER, NUMBER, TEXT, Parser
 
 MESSAGE_BYTES: Final = 100_000
@@ -187,7 +187,7 @@ def _command(rights: Rights, text: str) -> None:
 
 
 def _command_lines(segments: Sequence[bytes]) -> None:
-    reader = scan.CommandLines()
+    reader = CommandLines()
     for segment in segments:
         reader.feed(segment)
         while reader.next_command() is not None:
@@ -195,9 +195,9 @@ def _command_lines(segments: Sequence[bytes]) -> None:
 
 
 def _content(segments: Sequence[bytes]) -> None:
-    chunks = Chunks(MESSAGE_BYTES * 2, memoryview(b""))
+    chunks = Chunks(MESSAGE_BYTES * 2)
     chunks.begin(sum(map(len, segments)), is_last=True)
-    for reader in (chunks, scan.ContentReader(MESSAGE_BYTES * 2, True), scan.ContentReader(MESSAGE_BYTES * 2)):
+    for reader in (chunks, ContentReader(MESSAGE_BYTES * 2)):
         any(reader.feed(segment) for segment in segments)
 
 
@@ -442,7 +442,7 @@ PARSERS: Final[dict[str, Parser]] = {
         (scram.Malformed,),
     ),
     "saslprep": Parser(saslprep.prepared, 255, (TEXT,), (b"a", *_UNICODE), prepare=_text),
-    "content": Parser(_content, MESSAGE_BYTES, (TEXT,), (*_BODY, b"\r", b"\n", b"\n."), (BareOctet,), _segments),
+    "content": Parser(_content, MESSAGE_BYTES, (TEXT,), (*_BODY, b"\r", b"\n", b"\n.", b"\0", b"\r\n."), (), _segments),
     "line-ends": Parser(lineends.crlf, MESSAGE_BYTES, _each("…", "…\n"), _each("a", "\r", "\n", ".")),
     # ---- the text of a message ----
     "header": Parser(_on_the_loop, 40_000, _HEADERS, _HEADER, (UnclearAuthor,)),

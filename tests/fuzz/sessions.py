@@ -1,7 +1,7 @@
-"""Differential test of the fast path: the same input goes to a server with the front and to one without.
+"""A session on a real lane and spool client. `compare` gives two of them the same input, in different packets.
 
 Both commit their proposals whenever the client waits, at the same log indexes. Any difference in a reply, a log entry
-or a log line is therefore a difference between the front and the Python session.
+or a log line is therefore caused by the packets.
 """
 
 from __future__ import annotations
@@ -17,14 +17,13 @@ from random import Random
 from typing import Any, Final
 
 from smtpraft import fastlog
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
-from smtpraft.features import Feature
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.settings.signing import signer_of
-from smtpraft.smtp import server
 from smtpraft.smtp.policy import STRANGER
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.services import People, Services
@@ -262,7 +261,8 @@ class _Node:
         deadline_s: float,
         foreseen: Callable[[int], object],
     ) -> None:
-        self._proposals.propose(command, done, 1e9, 5.0, foreseen)
+        if not self._proposals.propose_in_lane(command, done, deadline_s, foreseen):
+            self._proposals.propose(command, done, 1e9, 5.0, foreseen)
 
     async def replicate(self, command: bytes, **_: object) -> object:
         raise NotReplicated("long messages are not for this test")
@@ -322,14 +322,12 @@ class Side:
     def __init__(
         self,
         *,
-        has_front,
         host,
         recipients=None,
         keys=(),
         submission=False,
         ready=lambda: True,
-        ready_cache_s=0.0,
-        level=Feature.AUTHORS,
+        level=LEVEL,
         **settings,
     ) -> None:
         self.proposals = proposals = Proposals(ME, max_pending_bytes=1 << 24)
@@ -340,30 +338,21 @@ class Side:
         self.payloads: list[bytes] = []
         self.refusals: list[bytes] = []
         self.index = 10
-        client = _Client(_Node(proposals), _machine())  # type: ignore[arg-type]
-        front = server.Front
-        if not has_front:
-            server.Front = None  # type: ignore[misc, assignment]
-        try:
-            self.server = SmtpServer(
-                SmtpSettings(hostname="mx.test", **settings),
-                Services(
-                    submit=client.submit,
-                    ready=ready,
-                    level=lambda: level,
-                    record_refusal=self.refusals.append,
-                    ready_cache_s=ready_cache_s,
-                    clock=lambda: 0.0,
-                    instance="t",
-                    people=People(recipients, recipients),
-                    signer_of=signer_of,
-                ),
-                keys=keys,
-            )
-            if has_front:
-                self.server.use_lane(proposals.lane, client)
-        finally:
-            server.Front = front  # type: ignore[misc]
+        self.client = client = _Client(_Node(proposals), _machine())  # type: ignore[arg-type]
+        self.server = SmtpServer(
+            SmtpSettings(hostname="mx.test", **settings),
+            Services(
+                submit=client.submit,
+                ready=ready,
+                level=lambda: level,
+                record_refusal=self.refusals.append,
+                clock=lambda: 0.0,
+                instance="t",
+                people=People(recipients, recipients),
+                signer_of=signer_of,
+            ),
+            keys=keys,
+        )
         loop = asyncio.get_running_loop()
         self.transport = _Transport(host)
         self.session: Any = self.server.session(loop)
@@ -403,16 +392,15 @@ class Side:
 
 
 async def compare(first: Sequence[bytes], second: Sequence[bytes], host: str, change: str = "", **settings: Any) -> int:
-    """Send the same bytes to both servers, in different packets. Return how many messages took the fast path.
+    """Send the same bytes to both servers, in different packets. Return how many messages were accepted.
 
     With `change`, a key of `CHANGES`, each server has a `Directory`.
     """
-    lane, rules = (
-        Side(has_front=has_front, host=host, recipients=Directory(CHANGES[change]) if change else None, **settings)
-        for has_front in (True, False)
+    one, other = (
+        Side(host=host, recipients=Directory(CHANGES[change]) if change else None, **settings) for _ in range(2)
     )
-    lines: dict[Side, list[str]] = {lane: [], rules: []}
-    for side, chunks in ((lane, first), (rules, second)):
+    lines: dict[Side, list[str]] = {one: [], other: []}
+    for side, chunks in ((one, first), (other, second)):
         heard = _Heard(lines[side])
         logger = logging.getLogger("smtpraft.smtp")
         level = logger.level
@@ -427,17 +415,17 @@ async def compare(first: Sequence[bytes], second: Sequence[bytes], host: str, ch
             logger.removeHandler(heard)
             logger.setLevel(level)
             side.session.connection_lost(None)
-    assert lane.transport.said == rules.transport.said
-    assert lane.payloads == rules.payloads
-    assert lane.refusals == rules.refusals
-    assert lines[lane] == lines[rules]
-    assert lane.server.host.memory.used_bytes == rules.server.host.memory.used_bytes == 0
-    ours, theirs = lane.server.statistics, rules.server.statistics
+    assert one.transport.said == other.transport.said
+    assert one.payloads == other.payloads
+    assert one.refusals == other.refusals
+    assert lines[one] == lines[other]
+    assert one.server.host.memory.used_bytes == other.server.host.memory.used_bytes == 0
+    ours, theirs = one.server.statistics, other.server.statistics
     for name in ("messages_received", "recipients_received", "bytes_received", "messages_rejected", "connections"):
         assert getattr(ours, name) == getattr(theirs, name), name
     assert ours.messages_signed == theirs.messages_signed
     assert ours.message_bytes.counts == theirs.message_bytes.counts
-    return ours.messages_in_lane
+    return ours.messages_received
 
 
 class _Heard(logging.Handler):

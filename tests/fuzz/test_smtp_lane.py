@@ -13,9 +13,7 @@ from smtpraft.cluster.commands import lane
 from smtpraft.errors import Fatal
 from smtpraft.types import NodeId
 
-from .sessions import ME, SESSION, Directory, Side, compare, say
-
-pytestmark = pytest.mark.skipif(not lane.COMPILED, reason="the lane is not built, or not asked for")
+from .sessions import ME, SESSION, Directory, Side, say
 
 WORDS = (b"EHLO c\r\n", b"MAIL FROM:<a@b>\r\n", b"RCPT TO:<c@d>\r\n", b"DATA\r\n")
 CONTENT = b"Subject: x\r\n\r\ntext\r\n.\r\n"
@@ -27,7 +25,7 @@ async def side() -> AsyncIterator[Callable[..., Side]]:
     sides = []
 
     def make(**settings: object) -> Side:
-        sides.append(Side(has_front=True, host="127.0.0.1", relay_networks=["127.0.0.0/8"], **settings))
+        sides.append(Side(host="127.0.0.1", relay_networks=["127.0.0.0/8"], **settings))
         return sides[-1]
 
     yield make
@@ -190,20 +188,6 @@ async def test_a_client_that_says_more_before_the_reply_is_answered_in_order(sid
     assert peer.transport.said.endswith(QUEUED + b"000000001800\r\n221 2.0.0 Bye\r\n")
 
 
-async def test_content_that_takes_long_falls_back_to_python(side: Callable[..., Side]) -> None:
-    peer = side()
-    say(peer, *WORDS, b"Subject: x\r\n\r\n..dots")
-    now = asyncio.get_running_loop().time()
-    peer.session.check_time(now + 2.0, False)
-    assert peer.session._content.size_bytes == 19
-    say(peer, b"\r\n.\r\n")
-    [payload] = peer.proposals.take(1.0)
-    assert payload.endswith(b"\r\nSubject: x\r\n\r\n.dots\r\n")
-    peer.commit(payload)
-    assert QUEUED in peer.transport.said
-    assert peer.server.statistics.messages_in_lane == 0
-
-
 @pytest.mark.parametrize(
     "chunks",
     [
@@ -219,18 +203,7 @@ async def test_a_message_in_chunks_takes_the_lane_with_its_dots(side: Callable[.
     [payload] = peer.proposals.take(1.0)
     assert payload.endswith(b"@mx.test>\r\nFrom: a@b\r\nSubject: x\r\n\r\n.\r\n.\r\n")
     peer.commit(payload)
-    assert peer.server.statistics.messages_in_lane == 1
-
-
-@pytest.mark.parametrize("rest", [b"BDAT 6 LAST\r\n.end\r\n", b"nd\r\n"], ids=["between chunks", "in a chunk"])
-async def test_chunks_that_take_long_fall_back_to_python(side: Callable[..., Side], rest) -> None:
-    peer = side()
-    say(peer, *WORDS[:-1], b"BDAT 14\r\nSubject: x\r\n\r\n", b"BDAT 6 LAST\r\n.end\r\n".removesuffix(rest))
-    peer.session.check_time(asyncio.get_running_loop().time() + 2.0, False)
-    assert peer.session.envelope.chunks is not None
-    say(peer, rest)
-    [payload] = peer.proposals.take(1.0)
-    assert payload.endswith(b"@mx.test>\r\nFrom: a@b\r\nSubject: x\r\n\r\n.end\r\n")
+    assert peer.server.statistics.messages_in_lane == lane.COMPILED
 
 
 @pytest.mark.parametrize("start", [b"NOOP\n", b"NOOP " + b"x" * 20_000], ids=["bare LF", "too long"])
@@ -247,30 +220,13 @@ async def test_the_rest_of_a_faulty_line_is_no_command(side: Callable[..., Side]
     assert say(peer, WORDS[1]) == b"250 2.1.0 Ok\r\n"
 
 
-@pytest.mark.parametrize("fault", [b"NOOP x\n", b"\0", b"NOOP " + b"x" * 3000], ids=["bare LF", "NUL", "too long"])
-@pytest.mark.parametrize("place", range(6))
-async def test_the_front_and_the_session_agree_wherever_a_faulty_line_begins(fault: bytes, place: int) -> None:
-    said = [*WORDS, CONTENT, b"QUIT\r\n"]
-    said.insert(place, fault)
-    await compare(said, said, "127.0.0.1", relay_networks=["127.0.0.0/8"])
-
-
-@pytest.mark.parametrize(("address", "in_lane", "reached"), [(b"c@d", 1, b"c@d"), (b"f@D", 0, b"far@away.example")])
-async def test_mail_for_a_known_mailbox_takes_the_lane(side: Callable[..., Side], address, in_lane, reached) -> None:
+@pytest.mark.parametrize(("address", "reached"), [(b"c@d", b"c@d"), (b"f@D", b"far@away.example")])
+async def test_mail_for_a_mailbox_or_an_alias_takes_the_lane(side: Callable[..., Side], address, reached) -> None:
     peer = side(recipients=Directory(), local_domains=["d"])
     for words in (*WORDS[:2], b"RCPT TO:<%b>\r\n" % address, WORDS[3], CONTENT):
         await peer.hear(words)
     assert reached in peer.payloads[0]
-    assert peer.server.statistics.messages_in_lane == in_lane
-
-
-@pytest.mark.parametrize(("ready_cache_s", "reply"), [(0.0, b"451 "), (60.0, b"250 ")])
-async def test_a_cached_recipient_verdict_lasts_for_its_given_lifetime(side, ready_cache_s, reply) -> None:
-    answers = [False, False, True]
-    peer = side(ready=answers.pop, ready_cache_s=ready_cache_s)
-    for words in (*WORDS, CONTENT):
-        await peer.hear(words)
-    assert say(peer, WORDS[1]).startswith(reply)
+    assert peer.server.statistics.messages_in_lane == lane.COMPILED
 
 
 async def test_a_server_that_drains_waits_for_content_under_way(side: Callable[..., Side]) -> None:

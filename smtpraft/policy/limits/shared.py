@@ -24,7 +24,6 @@ How the limits and the greylist count:
 - A greylisted client must retry with the same network, sender and recipient. Tags, numbers, and BATV or SRS signatures
   in the sender are ignored.
 - A network's hourly share is 100 tries and 100 exemptions. A full table drops the entries closest to expiry.
-- Clients that are subject to the greylist or to a limit do not use the fast path.
 """
 
 from __future__ import annotations

@@ -16,8 +16,7 @@ import re
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, Protocol, Self
-from weakref import WeakSet
+from typing import Final, Self
 
 from smtpraft.protocols.mail.mailbox import (
     DOMAIN_CHARS_MAX,
@@ -45,13 +44,6 @@ _IPV4_IN_IPV6: Final = 0xFFFF << 32  # RFC 4291 §2.5.5.2
 _FORMS: Final = "write ann@example.org, @example.org, .example.org for its subdomains, 192.0.2.1 or 192.0.2.0/24"
 
 
-class ListWatcher(Protocol):
-    """An object that depends on the lists, and may live shorter than they do."""
-
-    def lists_changed(self) -> None:
-        """Called after each change."""
-
-
 class ListIndex:
     """All lists. Each look-up returns the names of those that match; a name may repeat."""
 
@@ -60,7 +52,6 @@ class ListIndex:
         self._sizes: Counter[str] = Counter()
         self._holders: dict[str, tuple[str, ...]] = {}
         self._networks: dict[tuple[int, int], dict[int, tuple[str, ...]]] = {}  # (bits, host bits) -> prefix -> names
-        self._watchers: WeakSet[ListWatcher] = WeakSet()
         self._followers: list[Callable[[Sequence[ListChange]], None]] = []
         self.version = 0
         """Rises with each change."""
@@ -119,10 +110,6 @@ class ListIndex:
                 found += prefixes.get(number >> host_bits, ())
         return found
 
-    def watch(self, watcher: ListWatcher) -> None:
-        """Tell `watcher` of each change, for as long as something else refers to it."""
-        self._watchers.add(watcher)
-
     def follow(self, changed: Callable[[Sequence[ListChange]], None]) -> None:
         """Call `changed` with the changes themselves, to keep a copy current."""
         self._followers.append(changed)
@@ -140,8 +127,6 @@ class ListIndex:
         self.version += 1
         for follower in self._followers:
             follower(changes)
-        for watcher in self._watchers:
-            watcher.lists_changed()
 
     def slices(self, count: int) -> Iterator[list[ListChange]]:
         """Yield the changes that fill an empty index, for `count` entries at a time.

@@ -24,7 +24,6 @@ from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import section_of
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.completion import naming_author
-from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client, Transaction
@@ -44,9 +43,6 @@ class WrittenHeader(SmtpCheck):
     def message(self, client: Client, envelope: Transaction) -> Verdict:
         envelope.written_header = section_of(envelope.content_blocks)
         return PASS
-
-    def allows_fast_path(self, limits: FastPathLimits) -> bool:
-        return True  # `AuthorCheck` leaves each final dot of these clients to Python
 
 
 class AuthorCheck(SmtpCheck):
@@ -92,11 +88,6 @@ class AuthorCheck(SmtpCheck):
             return written.refusal if is_refused else PASS
 
         return after_lookup(look_up, verdict_of)
-
-    def allows_fast_path(self, limits: FastPathLimits) -> bool:
-        if self._refuses:
-            limits.may_commit = False
-        return True  # otherwise only mail with a key is checked, and the fast path commits none of that
 
 
 class Authorship(NamedTuple):

@@ -4,26 +4,18 @@ The addresses are those of `authors_of`, or else the one that the history shows:
 printed. A field without either passes, and so does an oversized header.
 
 It is not a rule of the table: a rule on the header would cost all mail time, and would refuse large headers.
-
-Invariant: the fast path has a message check for this list exactly while the list has entries.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from functools import partial
 from typing import Final
 
-from smtpraft.config import SmtpSettings
 from smtpraft.policy.rules.listindex import BLOCK_FROM, ListIndex
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import section_of
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict
-from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.header_summary import summary_of
-from smtpraft.smtp.services import Services
-from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client, Transaction
 
 BLOCKED: Final = "550 5.7.1 Error: the address in the From: field is blocked"
@@ -32,18 +24,9 @@ HEADER_BYTES_MAX: Final = 128 * 1024  # it is searched on the event loop, at up 
 # `From: ann@example.org` or `From: Ann <ann@example.org>`, on one line and with one `@`.
 _PLAIN_FROM: Final = re.compile(rb"\nFrom: (?>[^<@\r\n]*+<)?+([\w.+=-]{1,64}+@[\w.-]{1,255}+)>?+\r\n(?![ \t])")
 
-_MessageCheck = Callable[[Client, list[bytes]], bool]
-
 
 class BlockedAuthors(SmtpCheck):
     """Applies the list `block:from` at the final dot. The history and `explain` show it as a rule of that name."""
-
-    def __init__(self, settings: SmtpSettings, services: Services, signing: Signing | None) -> None:
-        super().__init__(settings, services, signing)
-        self._lists = services.lists
-        # Not a bound method: that would be a cycle, which keeps the settings (`node/garbage.py`).
-        self._is_unlisted: _MessageCheck = partial(_is_unlisted, services.lists, settings.recipient_delimiter)
-        self._fast_paths: list[list[_MessageCheck]] = []
 
     def applies_to(self, client: Client) -> bool:
         return not client.rights.relay
@@ -52,28 +35,15 @@ class BlockedAuthors(SmtpCheck):
         return f"rule {BLOCK_FROM}"
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
-        if not self._lists.size(BLOCK_FROM) or self._is_unlisted(client, envelope.content_blocks):
+        lists, delimiters = self.services.lists, self.settings.recipient_delimiter
+        if not lists.size(BLOCK_FROM) or _is_unlisted(lists, delimiters, envelope.content_blocks):
             return PASS
         envelope.rules += (BLOCK_FROM,)
         return BLOCKED
 
-    def allows_fast_path(self, limits: FastPathLimits) -> bool:
-        self._fast_paths.append(limits.message_checks)
-        self._lists.watch(self)
-        self.lists_changed()
-        return True
 
-    def lists_changed(self) -> None:
-        """Add or remove the fast path's check. Open sessions share these lists, so they are changed in place."""
-        for checks in self._fast_paths:
-            if self._is_unlisted in checks:
-                checks.remove(self._is_unlisted)
-            if self._lists.size(BLOCK_FROM):
-                checks.append(self._is_unlisted)
-
-
-def _is_unlisted(lists: ListIndex, delimiters: str, client: Client, content: list[bytes]) -> bool:
-    """True unless `block:from` has an author of the message. `content` includes at least the header section."""
+def _is_unlisted(lists: ListIndex, delimiters: str, content: list[bytes]) -> bool:
+    """True unless `block:from` has an author of the message."""
     section = section_of(content, HEADER_BYTES_MAX)
     if len(section) >= HEADER_BYTES_MAX:
         return True

@@ -8,11 +8,10 @@ from typing import Final
 
 from smtpraft.smtp.checks.authors import WrittenHeader
 from smtpraft.smtp.checks.blocked_authors import BlockedAuthors
-from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
+from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.checks.idempotency import RepeatKey
 from smtpraft.smtp.checks.limits import Greylist, RecipientLimit, RuleLimit
 from smtpraft.smtp.command import MailArguments
-from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.state import Client, Transaction
 from smtpraft.smtp.trace import count_received
 
@@ -41,19 +40,12 @@ class HopLimit(SmtpCheck):
             return INTERNAL_ERROR
         return f"{TOO_MANY_HOPS} (route {marks[0]})" if marks else TOO_MANY_HOPS
 
-    def allows_fast_path(self, limits: FastPathLimits) -> bool:
-        limits.received_max = min(limits.received_max, self.settings.max_received_headers)
-        return True
-
 
 class DiskSpace(SmtpCheck):
     """Defers a message if the disk has filled up since MAIL."""
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
         return FULL if self.services.full() else PASS
-
-    def allows_fast_path(self, limits: FastPathLimits) -> bool:
-        return True  # it proposes a message only while `Services.full` is false
 
 
 class LoginCheck(SmtpCheck):
@@ -69,15 +61,6 @@ class LoginCheck(SmtpCheck):
         logins = self.services.people.logins
         assert logins is not None, "the client has logged in"
         return after_lookup(partial(logins.is_valid, client.user, client.credential), self._verdict)
-
-    def allows_fast_path(self, limits: FastPathLimits) -> bool:
-        limits.sender_checks.append(self._is_valid_now)
-        limits.message_checks.append(self._is_valid_now)
-        return True
-
-    def _is_valid_now(self, client: Client, _: object) -> bool:
-        logins = self.services.people.logins
-        return logins is not None and is_true_at_once(logins.is_valid, client.user, client.credential)
 
     def _verdict(self, is_valid: bool | None) -> str:
         if is_valid is None:
@@ -112,14 +95,6 @@ class SenderCheck(SmtpCheck):
 
         return after_lookup(look_up, self._verdict)
 
-    def allows_fast_path(self, limits: FastPathLimits) -> bool:
-        limits.sender_checks.append(self._is_allowed_now)
-        return True
-
-    def _is_allowed_now(self, client: Client, sender: str) -> bool:
-        recipients = self.services.people.recipients
-        return not sender or (recipients is not None and is_true_at_once(recipients.may_send_as, client.user, sender))
-
     def _verdict(self, is_allowed: bool | None) -> str:
         if is_allowed is None:
             return "451 4.3.0 Error: the sender address cannot be looked up, try again later"
@@ -136,9 +111,6 @@ class LateSenderCheck(SenderCheck):
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
         return self._check(client, envelope.written_sender, envelope) if envelope.is_sender_open else PASS
-
-    def allows_fast_path(self, limits: FastPathLimits) -> bool:
-        return True  # `SenderCheck` lets it take only the user's own addresses
 
 
 CHECKS: Final[list[type[SmtpCheck]]] = [

@@ -13,7 +13,6 @@ from smtpraft.policy.limits.interface import OVER_LIMIT, Limits, has_rule_limits
 from smtpraft.policy.logins.bans import network_of
 from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain, split
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup
-from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.state import Client, Transaction
 
 log = logging.getLogger("smtpraft.smtp.limits")
@@ -102,9 +101,6 @@ class RuleLimit(RecipientLimit):
 
     def applies_to(self, client: Client) -> bool:
         return self._has_rules and not super().applies_to(client)
-
-    def allows_fast_path(self, limits: FastPathLimits) -> bool:
-        return True  # the rules take each recipient that they match off the fast path
 
     @cached_property
     def _has_rules(self) -> bool:

@@ -1,1 +1,1 @@
-"""aiosmtpd's own tests against our two engines. `test_aiosmtpd.py` starts them."""
+"""aiosmtpd's own tests against our session. `test_aiosmtpd.py` starts them."""

@@ -13,10 +13,9 @@ from typing import Any
 
 from aiosmtpd.smtp import Envelope
 
-from smtpraft.config import ENGINE_AIOSMTPD, SmtpSettings
+from smtpraft.config import SmtpSettings
 from smtpraft.smtp.admission import OpenSession
 from smtpraft.smtp.checks import builtin
-from smtpraft.smtp.fastpath import Front, FrontProtocol
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.session import SessionProtocol, command_methods
 from smtpraft.spool.types import MessageId
@@ -70,13 +69,11 @@ class Server(SmtpServer):
 
 
 @cache
-def engine_class(engine: str) -> type:
-    """Return the stand-in for aiosmtpd's `SMTP` under a value of `smtp.engine`. Tests can subclass it."""
-    has_front = engine != ENGINE_AIOSMTPD and Front is not None
-    base: Any = FrontProtocol if has_front else SessionProtocol
+def engine_class() -> type:
+    """Return the stand-in for aiosmtpd's `SMTP`. Tests can subclass it."""
     builtin.CHECKS.append(HookCheck)
 
-    class SMTP(base):  # type: ignore[misc]
+    class SMTP(SessionProtocol):
         def __init__(
             self,
             handler: Any,
@@ -92,14 +89,12 @@ def engine_class(engine: str) -> type:
             settings = SmtpSettings(
                 listen=[],
                 hostname=hostname or socket.getfqdn(),
-                engine=engine,
                 max_message_bytes=SIZE_BYTES_MAX if data_size_limit is None else data_size_limit,
                 command_timeout_s=timeout,
             )
             self.server = Server(settings, Decoding(handler) if decode_data else handler)
             SERVERS.append(self.server)
-            front = (self.server.host.front,) if has_front else ()
-            super().__init__(self.server.host, loop or asyncio.get_running_loop(), *front)
+            super().__init__(self.server.host, loop or asyncio.get_running_loop())
             self.event_handler = handler
 
         def __init_subclass__(cls) -> None:

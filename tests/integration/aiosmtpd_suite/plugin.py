@@ -1,4 +1,4 @@
-"""A pytest plugin: aiosmtpd's tests see our engine as `aiosmtpd.smtp.SMTP`. `--smtp-engine` says which.
+"""A pytest plugin: aiosmtpd's tests see our engine as `aiosmtpd.smtp.SMTP`.
 
 Replies are compared by their code alone: the words are for people (RFC 5321 §4.2), and ours have the enhanced status
 codes of RFC 2034. Addresses are put into the brackets that a path has (RFC 5321 §4.1.2); theirs often have none. A
@@ -24,7 +24,6 @@ import pytest
 from aiosmtpd.controller import BaseController, InetMixin
 from aiosmtpd.testing.statuscodes import StatusCode
 
-from smtpraft.config import ENGINE_FAST, ENGINES
 from tests.rig.ports import PortBlock
 from tests.rig.waiting import LIMIT_S
 
@@ -33,12 +32,8 @@ from .engine import SERVERS, engine_class
 LEFT_OUT = Path(__file__).parent / "left_out.toml"
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--smtp-engine", choices=sorted(ENGINES), default=ENGINE_FAST)
-
-
 def pytest_configure(config: pytest.Config) -> None:
-    engine = engine_class(config.getoption("--smtp-engine"))
+    engine = engine_class()
     for module in (aiosmtpd.smtp, aiosmtpd.controller):
         setattr(module, "SMTP", engine)  # noqa: B010 -- a class is no variable, says mypy
     cancel_tasks = BaseController.cancel_tasks

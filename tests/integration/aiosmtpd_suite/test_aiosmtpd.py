@@ -1,4 +1,4 @@
-"""aiosmtpd's own tests pass with each of our engines in its place, except those that `left_out.toml` lists."""
+"""aiosmtpd's own tests pass with our session in its place, except those that `left_out.toml` lists."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import Final
 
 import pytest
 
-from smtpraft.config import ENGINES
 from tests.manual import ROOT
 from tests.rig.programs import missing
 
@@ -20,12 +19,11 @@ pytestmark = [pytest.mark.nodes, pytest.mark.serial, pytest.mark.timeout(600)]
 MODULES: Final = ("aiosmtpd.tests.test_smtp", "aiosmtpd.tests.test_handlers", "aiosmtpd.tests.test_smtpsmuggling")
 
 
-@pytest.mark.parametrize("engine", sorted(ENGINES))
-def test_the_tests_of_aiosmtpd_pass(engine: str) -> None:
+def test_the_tests_of_aiosmtpd_pass() -> None:
     """They run in another process, because the plugin replaces aiosmtpd's classes."""
     if find_spec("pytest_mock") is None:
         missing("aiosmtpd's tests need the dependency group `interface`: make test-nodes installs it")
     options = ["-c", Path(__file__).with_name("suite.ini"), "--rootdir", ROOT, "-p", f"{__package__}.plugin"]
-    command = [sys.executable, "-m", "pytest", *options, "--smtp-engine", engine, "--pyargs", *MODULES]
+    command = [sys.executable, "-m", "pytest", *options, "--pyargs", *MODULES]
     environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     subprocess.run(command, cwd=ROOT, env=environ, check=True)

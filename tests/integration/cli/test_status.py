@@ -166,12 +166,12 @@ async def test_a_message_is_traced_by_the_id_of_its_received_line(
 async def test_status_says_how_much_of_the_mail_took_the_lane(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Three usual messages, and one for which the rules are needed."""
+    """Three usual messages, and one that is too long for one entry."""
 
     def send_four(port: int) -> None:
         with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
-            for options in ([], [], ["BODY=8BITMIME"], ["SMTPUTF8"]):
-                client.sendmail("a@x.example", ["b@y.example"], b"Subject: x\r\n\r\n", mail_options=options)
+            for lines in (0, 1, 2, 200_000):
+                client.sendmail("a@x.example", ["b@y.example"], b"Subject: x\r\n\r\n" + b"text\r\n" * lines)
 
     async with daemon(tmp_path) as (node, _):
         at = ("--endpoints", endpoint(node))

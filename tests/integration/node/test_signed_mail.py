@@ -30,8 +30,8 @@ def send(port: int, *mails: bytes) -> None:
             client.sendmail("joe@example.org", ["a@far.example"], mail)
 
 
-@pytest.mark.parametrize(("engine", "workers"), [("fast", 0), ("aiosmtpd", 0), ("fast", 1)])
-async def test_mail_of_a_domain_with_a_key_arrives_signed(tmp_path: Path, engine: str, workers: int) -> None:
+@pytest.mark.parametrize("workers", [0, 1])
+async def test_mail_of_a_domain_with_a_key_arrives_signed(tmp_path: Path, workers: int) -> None:
     pem, record = key_pair("rsa")
     new_pem, new_record = key_pair("ed25519")
     key_file = tmp_path / "dkim.pem"
@@ -39,7 +39,6 @@ async def test_mail_of_a_domain_with_a_key_arrives_signed(tmp_path: Path, engine
     key_file.chmod(0o600)
     async with Sink() as sink:
         settings = {
-            "SMTP__ENGINE": engine,
             "SMTP__WORKERS": str(workers),
             "DKIM__KEYS": f"example.org=s1:{key_file}",
             "DELIVERY__ROUTES": f"*=smtp://127.0.0.1:{sink.port}",
@@ -77,8 +76,8 @@ async def test_mail_of_a_domain_with_a_key_arrives_signed(tmp_path: Path, engine
 
 
 @pytest.mark.skipif(not lane.COMPILED, reason="the lane is not built, or switched off")
-@pytest.mark.parametrize(("is_signed", "workers"), [(True, 0), (False, 1), (True, 1)])
-def test_only_unsigned_mail_counts_as_fast(tmp_path: Path, is_signed: bool, workers: int) -> None:
+@pytest.mark.parametrize(("is_signed", "workers"), [(True, 0), (False, 1)])
+def test_mail_of_one_entry_counts_as_fast(tmp_path: Path, is_signed: bool, workers: int) -> None:
     """The long message does not: it travels in several entries."""
     key_file = tmp_path / "dkim.pem"
     key_file.touch(0o600)
@@ -88,4 +87,4 @@ def test_only_unsigned_mail_counts_as_fast(tmp_path: Path, is_signed: bool, work
         port, admin_port = node.serving()
         send(port, MAIL, MAIL, LONG)
         until_blocking(lambda: metrics_of(admin_port)["smtpraft_recipients_received_total"] == 3)
-        assert metrics_of(admin_port)["smtpraft_messages_in_lane_total"] == (0 if is_signed else 2)
+        assert metrics_of(admin_port)["smtpraft_messages_in_lane_total"] == 2

@@ -389,7 +389,7 @@ def test_sigterm_drains_the_workers(tmp_path: Path) -> None:
         assert node.log.count(" Reception id=") == 1
 
 
-def test_the_reference_engine_and_the_plain_loop_work_in_a_worker(tmp_path: Path, ports: range) -> None:
+def test_the_setting_engine_and_the_plain_loop_work_in_a_worker(tmp_path: Path, ports: range) -> None:
     port = ports[0]
     settings = {"SMTP__ENGINE": "aiosmtpd", "NODE__LOOP": "asyncio", "LOG__FORMAT": "json", "PURE": "1"}
     with served(tmp_path, SMTP__WORKERS="1", SMTP__LISTEN=f"127.0.0.1:{port}", **settings) as node:

@@ -28,7 +28,7 @@ def refusals(port: int, sender: str, *recipients: str) -> dict[str, tuple[int, b
         return error.recipients
 
 
-@pytest.mark.parametrize("how", [{}, {"SMTP__ENGINE": "aiosmtpd"}, {"SMTP__WORKERS": "1"}], ids=str)
+@pytest.mark.parametrize("how", [{}, {"SMTP__WORKERS": "1"}], ids=str)
 async def test_forwarded_mail_arrives_and_its_notifications_come_back(tmp_path: Path, how: dict[str, str]) -> None:
     async with Sink(knows_anna, lmtp=True) as store, Sink() as world:
         settings = {

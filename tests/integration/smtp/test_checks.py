@@ -1,4 +1,4 @@
-"""No way of receiving mail can bypass a check: not the fast path, not a worker, not the pure-Python build."""
+"""No way of receiving mail can bypass a check: not BDAT, not a worker, not the pure-Python build."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.client.api import ApiClient
-from smtpraft.smtp.fastpath import Front
-from tests.rig.cluster.served import metrics_of, served
+from tests.rig.cluster.served import served
 from tests.rig.waiting import LIMIT_S, until_blocking
 
 pytestmark = pytest.mark.nodes
@@ -51,7 +50,7 @@ def replies(port: int, source: str, content: tuple[bytes, ...]) -> list[int]:
         client.close()
 
 
-@pytest.mark.parametrize("settings", [{}, {"SMTP__WORKERS": "1"}, {"PURE": "1"}], ids=["front", "workers", "pure"])
+@pytest.mark.parametrize("settings", [{}, {"SMTP__WORKERS": "1"}, {"PURE": "1"}], ids=["node", "workers", "pure"])
 def test_a_check_that_refuses_everything_yields_no_250(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, str]
 ) -> None:
@@ -61,8 +60,6 @@ def test_a_check_that_refuses_everything_yields_no_250(
         port, admin_port = node.serving()
         until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
         until_blocking(lambda: replies(port, "127.0.0.1", WAYS[0])[-1] == 250, "a client without checks is served")
-        if Front is not None and "PURE" not in settings:
-            until_blocking(lambda: metrics_of(admin_port)["smtpraft_messages_in_lane_total"], "the fast path runs")
         until_blocking(lambda: " Reception " in node.log)
         for content in WAYS:
             go_ahead = [354] * (len(content) - 1)

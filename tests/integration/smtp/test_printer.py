@@ -24,8 +24,7 @@ PRINTER: Final = "printer@example.org"
 SCAN: Final = f"From: Printer <{PRINTER}>\nTo: anna@example.org\nSubject: Scan\n\nattached\n.\nnothing\n"
 
 
-@pytest.mark.parametrize("engine", ["fast", "aiosmtpd"])
-def test_a_printer_sends_a_scan(tmp_path: Path, engine: str) -> None:
+def test_a_printer_sends_a_scan(tmp_path: Path) -> None:
     shop = CertificateFolder(tmp_path)
     files = shop.files("localhost", kind=trustme.KeyType.RSA)
     settings = {
@@ -33,7 +32,6 @@ def test_a_printer_sends_a_scan(tmp_path: Path, engine: str) -> None:
         "SMTP__HOSTNAME": "mx1.example.org",
         "SMTP__LOCAL_DOMAINS": "example.org",
         "SMTP__RELAY_NETWORKS": "[]",
-        "SMTP__ENGINE": engine,
         "TLS__CERT_FILE": files.cert_file,
         "TLS__KEY_FILE": files.key_file,
     }

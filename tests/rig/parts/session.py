@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import SmtpSettings
-from smtpraft.features import Feature
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.smtp import services
 from smtpraft.smtp.policy import STRANGER
@@ -65,9 +65,6 @@ class FakeTransport(asyncio.Transport):
 class SessionClient:
     """A client's end of a session, and the cluster behind it."""
 
-    engine = "fast"
-    """The sessions' engine. The fixture `engine` runs a test once for each."""
-
     def __init__(
         self,
         *,
@@ -75,13 +72,12 @@ class SessionClient:
         host: str = "127.0.0.1",
         keys: Sequence[DkimKey] = (),
         signer_of: SignerOf = without_keys,
-        takes_dsn: bool = False,
-        level: int = 1,
+        level: int = LEVEL,
         people: People | None = None,
         submission: bool = False,
         **settings: Any,
     ) -> None:
-        self.settings = SmtpSettings(hostname="mx.test", engine=self.engine, **settings)
+        self.settings = SmtpSettings(hostname="mx.test", **settings)
         self.accepted: list[tuple[Envelope, bytes]] = []
         self.answer: Callable[[], Any] = lambda: MessageId(f"ID{len(self.accepted)}")
         self.gate: asyncio.Future[None] | None = None
@@ -96,7 +92,7 @@ class SessionClient:
                 clock=lambda: 0.0,
                 instance="t",
                 signer_of=signer_of,
-                level=lambda: Feature.NOTICES if takes_dsn else level,
+                level=lambda: level,
                 people=services.People(people, people),
             ),
             keys=keys,

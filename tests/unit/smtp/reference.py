@@ -1,4 +1,4 @@
-"""A simple reference for reading DATA with bare line feeds."""
+"""A simple reference for reading DATA."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ import re
 Result = tuple[str, bytes, bytes]
 
 
-def loose_reference(data: bytes) -> Result:
-    """The same of a client that may end lines with LF: the end first, then line by line."""
+def reference(data: bytes, size_max_bytes: int = 1 << 20) -> Result:
+    """Return the outcome, the content and the input after it. It finds the end first, then goes line by line."""
     before, end, rest = (b"\r\n" + data).partition(b"\r\n.\r\n")
-    if b"\0" in before:
-        return "bare", b"", b""
     if not end:
         return "incomplete", b"", b""
     content = bytearray()
@@ -20,6 +18,6 @@ def loose_reference(data: bytes) -> Result:
         text = line.rstrip(b"\r")
         if after_crlf or text.startswith(b".."):
             text = text.removeprefix(b".")
-        content += re.sub(rb"\r+", b" ", text) + b"\r\n"
+        content += re.sub(rb"\r+|\0", b" ", text) + b"\r\n"
         after_crlf = line.endswith(b"\r")
-    return "complete", bytes(content), rest
+    return ("large", b"", rest) if len(content) > size_max_bytes else ("complete", bytes(content), rest)

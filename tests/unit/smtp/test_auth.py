@@ -1,4 +1,4 @@
-"""AUTH, and what a session asks about senders and recipients, on both engines."""
+"""AUTH, and what a session asks about senders and recipients."""
 
 from __future__ import annotations
 
@@ -183,22 +183,18 @@ async def test_the_address_of_a_client_without_a_login_is_never_hidden() -> None
 
 async def test_notices_name_the_address_that_the_client_used(people: People) -> None:
     people.aliases["a+b@mx.test"] = RecipientAnswer(addresses=(ANN, "bob@mx.test"))
-    for takes_dsn in (True, False):
-        peer = SessionClient(people=people, host="192.0.2.1", takes_dsn=takes_dsn)
-        await peer.say(b"EHLO x\r\nMAIL FROM:<a@b>\r\nRCPT TO:<a+b@mx.test>\r\nDATA\r\n")
-        await peer.say(b"Subject: x\r\n\r\n.\r\n")
-        ((envelope, _),) = peer.accepted
-        if takes_dsn:
-            assert envelope.dsn.recipients == (("", "rfc822;a+2Bb@mx.test"),) * 2
-        else:
-            assert envelope.dsn is None, "a node of an older release could not read it"
-        await peer.finish()
+    peer = SessionClient(people=people, host="192.0.2.1")
+    await peer.say(b"EHLO x\r\nMAIL FROM:<a@b>\r\nRCPT TO:<a+b@mx.test>\r\nDATA\r\n")
+    await peer.say(b"Subject: x\r\n\r\n.\r\n")
+    ((envelope, _),) = peer.accepted
+    assert envelope.dsn.recipients == (("", "rfc822;a+2Bb@mx.test"),) * 2
+    await peer.finish()
 
 
 async def test_recipients_are_looked_up(people: People) -> None:
     """In order, whatever comes in one go; strangers reach only who exists."""
     people.aliases["all@mx.test"] = RecipientAnswer(addresses=(ANN, "bob@far.example"), sender="SRS0=x@mx.test")
-    peer = SessionClient(people=people, host="192.0.2.1", takes_dsn=True)
+    peer = SessionClient(people=people, host="192.0.2.1")
     await peer.say(b"EHLO stranger.test\r\n")
     said = [b"MAIL FROM:<a@far.example>"]
     said += [b"RCPT TO:<%b@mx.test>" % name for name in (b"ann", b"nobody", b"all", b"all", b"a%b")]

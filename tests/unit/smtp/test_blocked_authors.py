@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
-import gc
-import weakref
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import msgpack
 
-from smtpraft.config import SmtpSettings
 from smtpraft.policy.rules.listindex import BLOCK_FROM, ListIndex
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import section_of
-from smtpraft.smtp.checks.blocked_authors import BLOCKED, HEADER_BYTES_MAX, BlockedAuthors, _is_unlisted
-from smtpraft.smtp.fastpath_limits import FastPathLimits
+from smtpraft.smtp.checks.blocked_authors import BLOCKED, HEADER_BYTES_MAX, _is_unlisted
 from smtpraft.smtp.header_summary import summary_of
-from smtpraft.smtp.services import Services
 from smtpraft.spool.history.refusals import RefusedMail
 from tests.rig.parts.session import SessionClient, codes
 
@@ -45,19 +40,6 @@ async def test_an_entry_reaches_open_sessions_of_strangers_only(networks: list[s
     lists.apply([("block:from ads@shop.example", False)])
     assert await send(peer, b"ads@shop.example") == 250
     assert len(peer.accepted) == (3 if code == 550 else 4)
-
-
-async def test_the_fast_path_asks_only_while_the_list_has_entries() -> None:
-    peer = SessionClient(host=STRANGER)
-    lists, checks = peer.server.host.services.lists, peer.session._chain.limits.message_checks
-    assert checks == []
-    for entry in ("@spam.example", "ads@shop.example"):
-        lists.apply([(f"block:from {entry}", True)])
-    (check,) = checks
-    texts = (b"From: %b@shop.example\r\n\r\n" % name for name in (b"bill", b"ads"))
-    assert [check(peer.session.session, [text]) for text in texts] == [True, False]
-    lists.apply([("block:from @spam.example", False), ("block:from ads@shop.example", False)])
-    assert checks == []
 
 
 async def test_the_history_names_the_list_as_a_rule() -> None:
@@ -95,7 +77,7 @@ async def test_the_history_names_the_list_as_a_rule() -> None:
     ],
 )
 def test_each_clear_author_counts_and_an_unclear_field_passes(header: bytes, is_listed: bool) -> None:
-    assert _is_unlisted(LISTED, "+", None, [header + b"\r\n\r\nText\r\n"]) != is_listed
+    assert _is_unlisted(LISTED, "+", [header + b"\r\n\r\nText\r\n"]) != is_listed
 
 
 PIECES = [
@@ -117,16 +99,4 @@ def test_the_shortcut_for_plain_fields_agrees_with_the_parser(value: bytes) -> N
     except UnclearAuthor:
         shown = summary_of(section_of(content), with_key=False, with_subject=False)
         is_listed = shown.header_from == "ads@shop.example"
-    assert _is_unlisted(LISTED, "+", None, content) != is_listed
-
-
-def test_the_lists_do_not_keep_the_check_of_replaced_settings() -> None:
-    check = BlockedAuthors(SmtpSettings(), Services(lambda _: None, lambda: True, lists=LISTED), None)
-    check.allows_fast_path(FastPathLimits(1, 1, False, False, bool))
-    remaining = weakref.ref(check)
-    gc.disable()
-    try:
-        del check
-        assert remaining() is None
-    finally:
-        gc.enable()
+    assert _is_unlisted(LISTED, "+", content) != is_listed

@@ -1,4 +1,4 @@
-"""BDAT: content in chunks, on both engines. The message is what DATA would have made of it."""
+"""BDAT: content in chunks. The message is what DATA would have made of it."""
 
 from __future__ import annotations
 
@@ -113,13 +113,11 @@ async def test_bare_line_ends_of_strangers_are_repaired_and_end_nothing(step: in
     await peer.finish()
 
 
-async def test_a_chunk_with_a_nul_is_read_to_its_end_and_fails_the_whole_message() -> None:
-    """RFC 3030 §2."""
+async def test_a_nul_in_a_chunk_becomes_a_space() -> None:
     peer = await begun()
-    assert await peer.say(b"BDAT 10\r\na\0\r\n") == b""
-    assert codes(await peer.say(b"QUIT\r\nBDAT 4 LAST\r\ntail")) == [554, 503]
-    assert peer.accepted == []
-    assert codes(await peer.say(MAIL + RCPT + b"BDAT 3 LAST\r\na:b")) == [250, 250, 250]
+    assert await peer.say(b"BDAT 12\r\na:\0b\r\n") == b""
+    assert codes(await peer.say(b"QUIT:\0BDAT 4 LAST\r\n\0end")) == [250, 250]
+    assert text_of(peer).endswith(b"a: b\r\nQUIT:  end\r\n")
     await peer.finish()
 
 
@@ -139,7 +137,7 @@ async def test_memory_is_given_back_where_a_message_is_not_finished() -> None:
 @seed(3030)
 @settings(max_examples=long_forms.examples(300), deadline=None)
 @given(
-    lines=st.lists(st.text("ab.\r", max_size=4).map(str.encode), max_size=5),
+    lines=st.lists(st.text("ab.\r\0", max_size=4).map(str.encode), max_size=5),
     ends=st.lists(st.sampled_from([b"\r\n", b"\n"]), min_size=5, max_size=5),
     cuts=st.lists(st.integers(0, 30), max_size=4),
 )
@@ -147,7 +145,7 @@ def test_chunk_boundaries_do_not_change_the_content(lines: list[bytes], ends: li
     text = b"".join(line + end for line, end in zip(lines, ends, strict=False))
 
     def taken(places: list[int]) -> bytes:
-        chunks = Chunks(10_000, memoryview(bytearray(10)))
+        chunks = Chunks(10_000)
         places = [0, *sorted(min(place, len(text)) for place in places), len(text)]
         for begin, end in pairwise(places):
             chunks.begin(end - begin, is_last=False)
@@ -159,4 +157,4 @@ def test_chunk_boundaries_do_not_change_the_content(lines: list[bytes], ends: li
 
     whole = taken([])
     assert taken(cuts) == whole
-    assert whole == b"".join(re.sub(rb"\r+", b" ", line) + b"\r\n" for line in re.split(rb"\r*\n", text)[:-1])
+    assert whole == b"".join(re.sub(rb"\r+|\0", b" ", line) + b"\r\n" for line in re.split(rb"\r*\n", text)[:-1])

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable
-from types import ModuleType
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.smtp.command import CommandRefused, original_recipient, parse_mail, parse_rcpt
-from smtpraft.smtp.scan.faults import COMMAND_BYTES_MAX_EXTENDED, LineFault
+from smtpraft.smtp.scanner import COMMAND_BYTES_MAX_EXTENDED, CommandLines, LineFault
 
 
-def cut(scan: ModuleType, chunks: Iterable[bytes]) -> list[tuple[bytes, str | None, int] | LineFault]:
-    lines = scan.CommandLines()
+def cut(chunks: Iterable[bytes]) -> list[tuple[bytes, str | None, int] | LineFault]:
+    lines = CommandLines()
     found = []
     for chunk in chunks:
         lines.feed(chunk)
@@ -60,13 +59,13 @@ STREAMS = st.lists(
 
 
 @given(STREAMS, st.lists(st.integers(0, 1 << 16), max_size=12))
-def test_any_chunking_of_the_same_bytes_gives_the_same_lines(scan: ModuleType, data: bytes, cuts: list[int]) -> None:
+def test_any_chunking_of_the_same_bytes_gives_the_same_lines(data: bytes, cuts: list[int]) -> None:
     expected = reference(data)
     for chunks in ([data], chunked(data, cuts), [data[place : place + 1] for place in range(len(data))]):
-        found = cut(scan, chunks)
+        found = cut(chunks)
         assert ["fault" if isinstance(line, LineFault) else "line" for line in found] == expected
         assert [line for line in found if isinstance(line, tuple)] == [
-            line for line in cut(scan, [data]) if isinstance(line, tuple)
+            line for line in cut([data]) if isinstance(line, tuple)
         ]
 
 
@@ -86,26 +85,24 @@ def test_any_chunking_of_the_same_bytes_gives_the_same_lines(scan: ModuleType, d
         (b"QUIT ", (b"QUIT", "", 5)),
     ],
 )
-def test_a_line_is_a_verb_and_an_argument(
-    scan: ModuleType, line: bytes, command: tuple[bytes, str | None, int]
-) -> None:
-    assert cut(scan, [line + b"\r\n"]) == [command]
+def test_a_line_is_a_verb_and_an_argument(line: bytes, command: tuple[bytes, str | None, int]) -> None:
+    assert cut([line + b"\r\n"]) == [command]
 
 
-def test_only_crlf_ends_a_command(scan: ModuleType) -> None:
+def test_only_crlf_ends_a_command() -> None:
     """A line with a bare LF is one bad line: what follows the LF is no command (RFC 5321 §2.3.8)."""
-    assert cut(scan, [b"NOOP\nRCPT TO:<victim@x>\r\nNOOP\r\n"]) == [LineFault.BARE, NOOP]
-    assert cut(scan, [b"NOOP\rQUIT\r\nNOOP\r\n"]) == [LineFault.BARE, NOOP]
-    assert cut(scan, [b"NO\0OP\r\nNOOP\r\n"]) == [LineFault.BARE, NOOP]
+    assert cut([b"NOOP\nRCPT TO:<victim@x>\r\nNOOP\r\n"]) == [LineFault.BARE, NOOP]
+    assert cut([b"NOOP\rQUIT\r\nNOOP\r\n"]) == [LineFault.BARE, NOOP]
+    assert cut([b"NO\0OP\r\nNOOP\r\n"]) == [LineFault.BARE, NOOP]
 
 
-def test_a_client_that_ends_lines_with_lf_is_answered_at_once(scan: ModuleType) -> None:
-    assert cut(scan, [b"EHLO x\n"]) == [LineFault.BARE]
-    assert cut(scan, [b"EHLO x\n", b"EHLO y\n", b"z\r\nNOOP\r\n"]) == [LineFault.BARE, NOOP]
+def test_a_client_that_ends_lines_with_lf_is_answered_at_once() -> None:
+    assert cut([b"EHLO x\n"]) == [LineFault.BARE]
+    assert cut([b"EHLO x\n", b"EHLO y\n", b"z\r\nNOOP\r\n"]) == [LineFault.BARE, NOOP]
 
 
-def test_an_endless_line_is_answered_once_and_not_kept(scan: ModuleType) -> None:
-    lines = scan.CommandLines()
+def test_an_endless_line_is_answered_once_and_not_kept() -> None:
+    lines = CommandLines()
     faults = 0
     for _ in range(1000):
         lines.feed(b"x" * 10_000)
@@ -115,8 +112,8 @@ def test_an_endless_line_is_answered_once_and_not_kept(scan: ModuleType) -> None
     assert len(lines.take_rest()) == 0
 
 
-def test_bytes_behind_data_are_not_lost(scan: ModuleType) -> None:
-    lines = scan.CommandLines()
+def test_bytes_behind_data_are_not_lost() -> None:
+    lines = CommandLines()
     lines.feed(b"DATA\r\nSubject: x\r\n\r\n.\r\nQUIT\r\n")
     assert lines.next_command() == (b"DATA", "", 4)
     assert lines.take_rest() == b"Subject: x\r\n\r\n.\r\nQUIT\r\n"

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from smtpraft.protocols.mail.mending import mended
-from smtpraft.smtp.completion import FIELDS_BYTES_MAX, Completion, inserted
+from smtpraft.smtp.completion import inserted
 from tests.rig.parts.session import SessionClient
 
 pytestmark = pytest.mark.usefixtures("engine")
@@ -104,10 +104,3 @@ async def test_no_message_id_is_used_again_after_a_reload() -> None:
 def test_fields_are_inserted_wherever_the_blocks_are_cut() -> None:
     for cut in range(7):
         assert b"".join(inserted([b"abcdef"[:cut], b"abcdef"[cut:]], 3, b"-")) == b"abc-def"
-
-
-def test_the_longest_fields_are_within_their_bound() -> None:
-    fields = Completion(True, True, True, True, 0).fields(
-        DATE[6:-2].decode(), "f" * 8 + "-" + "f" * 16, "h" * 255, "l" * 255 + "@" + "d" * 255
-    )
-    assert len(fields) <= FIELDS_BYTES_MAX

@@ -5,14 +5,13 @@ from __future__ import annotations
 import gc
 import itertools
 import tracemalloc
-from types import ModuleType
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.smtp.scan.faults import BareOctet
-from tests.unit.smtp.reference import Result, loose_reference
+from smtpraft.smtp.scanner import ContentReader
+from tests.unit.smtp.reference import Result, reference
 
 # What other servers were found to take for the end of a message; none of them is.
 FALSE_ENDINGS = [
@@ -31,36 +30,14 @@ FALSE_ENDINGS = [
 ]
 
 
-def read(scan: ModuleType, chunks: list[bytes], size_max_bytes: int = 1 << 20, *, loose: bool = False) -> Result:
+def read(chunks: list[bytes], size_max_bytes: int = 1 << 20) -> Result:
     """Return (what became of it, content, what follows)."""
-    reader = scan.ContentReader(size_max_bytes, loose)
+    reader = ContentReader(size_max_bytes)
     for number, chunk in enumerate(chunks):
-        try:
-            if reader.feed(chunk):
-                rest = reader.rest + b"".join(chunks[number + 1 :])
-                verdict = "large" if reader.size_bytes > size_max_bytes else "complete"
-                return verdict, b"".join(reader.take_blocks()), rest
-        except BareOctet:
-            return "bare", b"", b""
-    return "incomplete", b"", b""
-
-
-def reference(data: bytes, size_max_bytes: int = 1 << 20) -> Result:
-    """The same line by line, octet by octet, as RFC 5321 tells it."""
-    content = bytearray()
-    line = bytearray()
-    for place, octet in enumerate(data):
-        line.append(octet)
-        if octet == 0 or (octet == 0x0A and not line.endswith(b"\r\n")) or (b"\r" in line[:-1] and octet != 0x0A):
-            return "bare", b"", b""
-        if not line.endswith(b"\r\n"):
-            continue
-        if line == b".\r\n":
-            if len(content) > size_max_bytes:
-                return "large", b"", data[place + 1 :]
-            return "complete", bytes(content), data[place + 1 :]
-        content += line[1:] if line.startswith(b".") else line
-        line.clear()
+        if reader.feed(chunk):
+            rest = reader.rest + b"".join(chunks[number + 1 :])
+            verdict = "large" if reader.size_bytes > size_max_bytes else "complete"
+            return verdict, b"".join(reader.take_blocks()), rest
     return "incomplete", b"", b""
 
 
@@ -76,24 +53,19 @@ BROKEN_STREAMS = st.lists(st.sampled_from([*PIECES, b"\r", b"\n", b"\0", *FALSE_
 
 
 @given(STREAMS | BROKEN_STREAMS, st.lists(st.integers(0, 1 << 16), max_size=12), st.sampled_from([0, 7, 30, 1 << 20]))
-def test_any_chunking_gives_what_the_rfc_says(
-    scan: ModuleType, data: bytes, cuts: list[int], size_max_bytes: int
-) -> None:
+def test_any_chunking_gives_what_the_rfc_says(data: bytes, cuts: list[int], size_max_bytes: int) -> None:
     expected = reference(data, size_max_bytes)
     octets = [data[place : place + 1] for place in range(len(data))]
     for chunks in ([data], chunked(data, cuts), octets):
-        found = read(scan, chunks, size_max_bytes)
-        if expected[0] == "incomplete" and found[0] == "incomplete":
-            continue
-        assert found == expected
+        assert read(chunks, size_max_bytes) == expected
 
 
 @given(BROKEN_STREAMS, st.lists(st.integers(0, 1 << 16), max_size=12))
-def test_lines_that_end_with_lf_become_lines_of_mail(scan: ModuleType, data: bytes, cuts: list[int]) -> None:
-    expected = loose_reference(data + b"\r\n.\r\n")
+def test_lines_that_end_with_lf_become_lines_of_mail(data: bytes, cuts: list[int]) -> None:
+    expected = reference(data + b"\r\n.\r\n")
     octets = [data[place : place + 1] for place in range(len(data))]
     for chunks in ([data], chunked(data, cuts), octets):
-        found = read(scan, [*chunks, b"\r\n.\r\n"], loose=True)
+        found = read([*chunks, b"\r\n.\r\n"])
         assert found == expected
         assert found[1].replace(b"\r\n", b"").count(b"\r") + found[1].replace(b"\r\n", b"").count(b"\n") == 0
 
@@ -109,20 +81,24 @@ def test_lines_that_end_with_lf_become_lines_of_mail(scan: ModuleType, data: byt
         (b"a\r\n.\r\r\nb\r\n", b"a\r\n\r\nb\r\n"),
         (b"a\r\r\nb\r\n", b"a\r\nb\r\n"),
         (b"a\n..css {}\n.css {}\r\n", b"a\r\n.css {}\r\n.css {}\r\n"),  # PHP adds a dot after LF, curl does not
+        (b"a\0\0b\r\n\0.\r\n.\0\r\n", b"a  b\r\n .\r\n \r\n"),
+        (b"a\r\0\n.\r\n", b"a  \r\n.\r\n"),
         (b"10%\r20%\rdone\n\r\n", b"10% 20% done\r\n\r\n"),
     ],
 )
-def test_only_crlf_dot_crlf_ends_a_message_with_other_lines(scan: ModuleType, data: bytes, content: bytes) -> None:
+def test_only_crlf_dot_crlf_ends_a_message_with_other_lines(data: bytes, content: bytes) -> None:
     smuggled = b"MAIL FROM:<smuggled@x>\r\n"
     for chunks in ([data + smuggled + b".\r\n"], [bytes((octet,)) for octet in data + smuggled + b".\r\n"]):
-        assert read(scan, chunks, loose=True) == ("complete", content + smuggled, b"")
+        assert read(chunks) == ("complete", content + smuggled, b"")
 
 
 @pytest.mark.parametrize("ending", FALSE_ENDINGS)
-def test_a_malformed_end_of_data_refuses_the_message(scan: ModuleType, ending: bytes) -> None:
+def test_a_malformed_end_of_data_is_content(ending: bytes) -> None:
     data = b"Subject: x\r\n\r\nfirst" + ending + b"MAIL FROM:<smuggled@x>\r\nRCPT TO:<y@z>\r\nDATA\r\n\r\n.\r\n"
     for chunks in ([data], [data[place : place + 1] for place in range(len(data))]):
-        assert read(scan, chunks)[0] == "bare"
+        verdict, content, rest = read(chunks)
+        assert (verdict, rest) == ("complete", b"")
+        assert content.endswith(b"MAIL FROM:<smuggled@x>\r\nRCPT TO:<y@z>\r\nDATA\r\n\r\n")
 
 
 @pytest.mark.parametrize(
@@ -136,40 +112,50 @@ def test_a_malformed_end_of_data_refuses_the_message(scan: ModuleType, ending: b
         (b"a\r\n\r\n.\r\n", b"a\r\n\r\n"),
     ],
 )
-def test_dots_are_unstuffed(scan: ModuleType, data: bytes, content: bytes) -> None:
+def test_dots_are_unstuffed(data: bytes, content: bytes) -> None:
     """RFC 5321 §4.5.2."""
-    assert read(scan, [data + b"QUIT\r\n"]) == ("complete", content, b"QUIT\r\n")
+    assert read([data + b"QUIT\r\n"]) == ("complete", content, b"QUIT\r\n")
 
 
-def test_a_line_may_have_any_length(scan: ModuleType) -> None:
+def test_a_line_may_have_any_length() -> None:
     line = b"x" * 1_000_000 + b"\r\n"
-    assert read(scan, [line + b".\r\n"]) == ("complete", line, b"")
+    assert read([line + b".\r\n"]) == ("complete", line, b"")
 
 
-def test_octets_above_127_are_noticed(scan: ModuleType) -> None:
-    reader = scan.ContentReader(1000)
+def test_octets_above_127_are_noticed() -> None:
+    reader = ContentReader(1000)
     assert reader.feed("Grüße\r\n.\r\n".encode())
     assert not reader.ascii
     assert "".join(block.decode() for block in reader.take_blocks()) == "Grüße\r\n"
-    reader = scan.ContentReader(1000)
+    reader = ContentReader(1000)
     assert reader.feed(b"Hello\r\n.\r\n")
     assert reader.ascii
 
 
-def test_a_message_of_exactly_the_limit_is_kept(scan: ModuleType) -> None:
+def test_a_message_of_exactly_the_limit_is_kept() -> None:
     """RFC 1870 §5: the octets of the message, with its CRLFs, without stuffed dots and the final one."""
-    assert read(scan, [b"..34\r\n.\r\n"], 5)[0] == "complete"
-    assert read(scan, [b"..34\r\n.\r\n"], 4)[0] == "large"
+    assert read([b"..34\r\n.\r\n"], 5)[0] == "complete"
+    assert read([b"..34\r\n.\r\n"], 4)[0] == "large"
+
+
+def test_the_limit_counts_the_repaired_text() -> None:
+    assert read([b"\n\n\r\n.\r\n"], 6)[0] == "complete"
+    assert read([b"\n\n\r\n.\r\n"], 5)[0] == "large"
+
+
+def test_a_run_of_carriage_returns_is_read_once() -> None:
+    for chunks in ([b"\r" * 3_000_000], [b"\r" * 1000] * 3000):
+        assert read([b"a", *chunks, b"\nb", *chunks, b"c\r\n.\r\n"]) == ("complete", b"a\r\nb c\r\n", b"")
 
 
 @pytest.mark.nodes
 @pytest.mark.parametrize("chunk_bytes", [pytest.param(1, marks=pytest.mark.nodes), 3, 1460, 100_000])
-def test_memory_is_bounded_by_the_limit_however_the_message_comes(scan: ModuleType, chunk_bytes: int) -> None:
+def test_memory_is_bounded_by_the_limit_however_the_message_comes(chunk_bytes: int) -> None:
     size_max_bytes = 200_000 if chunk_bytes < 100 else 2_000_000
     total = size_max_bytes if chunk_bytes < 100 else 10 * size_max_bytes
     line = b"0123456789" * 7 + b"\r\n"
     source = line * (chunk_bytes // len(line) + 2)
-    reader = scan.ContentReader(size_max_bytes)
+    reader = ContentReader(size_max_bytes)
     gc.collect()  # the finalizers of earlier tests' garbage would count too
     tracemalloc.start()
     try:
@@ -185,8 +171,8 @@ def test_memory_is_bounded_by_the_limit_however_the_message_comes(scan: ModuleTy
     assert reader.size_bytes > size_max_bytes * 0.9
 
 
-def test_discarded_content_is_read_to_its_end(scan: ModuleType) -> None:
-    reader = scan.ContentReader(1000)
+def test_discarded_content_is_read_to_its_end() -> None:
+    reader = ContentReader(1000)
     assert not reader.feed(b"hello\r\n")
     reader.forget()
     assert not reader.feed(b"more\r\n" * 1000)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from smtpraft.smtp.session import ERRORS_MAX
 from tests.rig.parts.session import MAIL, RCPT, SessionClient, codes
 
-from .reference import loose_reference
+from .reference import reference
 
 pytestmark = pytest.mark.usefixtures("engine")
 
@@ -51,7 +51,7 @@ RARE_STEPS = [b"\n", b"\r", b"\0", b"\n.\n", b"y" * 300]
 def plain_reading(data: bytes, size_max_bytes: int, *, loose: bool) -> tuple[list[int], list[Message]]:
     """What a server must answer to `data`, line by line, and the messages it accepts.
 
-    `loose`: from a client whose lines of content may end with LF.
+    `loose`: from a client in a relay network.
     """
     replies = [220]
     accepted: list[Message] = []
@@ -93,31 +93,17 @@ def plain_reading(data: bytes, size_max_bytes: int, *, loose: bool) -> tuple[lis
                 return [*replies, 421], accepted
         if reply != 354:
             continue
-        content = b""
-        if loose:
-            raw = b"".join(each + b"\r\n" for each in lines) + rest
-            verdict, content, raw = loose_reference(raw)
-            if verdict != "complete":
-                return [*replies, 554] if verdict == "bare" else replies, accepted
-            *lines, rest = raw.split(b"\r\n")
-        while not loose:
-            if not lines:
-                if any(octet in rest.removesuffix(b"\r") for octet in b"\r\n\0"):
-                    replies.append(554)
-                return replies, accepted
-            line = lines.pop(0)
-            if any(octet in line for octet in b"\r\n\0"):
-                return [*replies, 554], accepted
-            if line == b".":
-                break
-            content += line.removeprefix(b".") + b"\r\n"
+        verdict, content, raw = reference(b"".join(each + b"\r\n" for each in lines) + rest)
+        if verdict == "incomplete":
+            return replies, accepted
+        *lines, rest = raw.split(b"\r\n")
         if len(content) > size_max_bytes:
             replies.append(552)
         else:
             replies.append(250)
             headless = content[:1] in (b" ", b"\t")  # an empty line keeps it from continuing our `Received:`
             added = b""
-            if loose:  # a client in a relay network
+            if loose:
                 added = b"Date: Thu, 01 Jan 1970 00:00:00 +0000\r\nMessage-ID: <t-%x@mx.test>\r\n" % (len(accepted) + 1)
                 added += b"From: a@b\r\n"
                 headless = re.match(rb"[!-9;-~]+[ \t]*:|\r\n|\Z", content) is None

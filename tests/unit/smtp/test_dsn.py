@@ -15,8 +15,8 @@ pytestmark = pytest.mark.usefixtures("engine")
 TEXT = b"DATA\r\nSubject: x\r\n\r\nText\r\n.\r\n"
 
 
-async def test_our_own_clients_may_ask_for_notifications_once_all_nodes_know_them() -> None:
-    peer = SessionClient(takes_dsn=True)
+async def test_our_own_clients_may_ask_for_notifications() -> None:
+    peer = SessionClient()
     assert b"250-DSN\r\n" in await peer.say(b"EHLO c\r\n")
     output = await peer.say(
         b"MAIL FROM:<a@b> RET=HDRS ENVID=id1\r\nRCPT TO:<c@d> NOTIFY=success ORCPT=rfc822;C@d\r\n"
@@ -30,16 +30,9 @@ async def test_our_own_clients_may_ask_for_notifications_once_all_nodes_know_the
     await peer.finish()
 
 
-async def test_in_a_cluster_with_an_older_node_nothing_is_offered() -> None:
-    peer = SessionClient(takes_dsn=False)
-    assert b"DSN" not in await peer.say(b"EHLO c\r\n")
-    assert codes(await peer.say(b"MAIL FROM:<a@b> RET=HDRS\r\n")) == [555]
-    await peer.finish()
-
-
 async def test_a_stranger_cannot_request_notifications() -> None:
     """Success would be told to whatever sender he names."""
-    peer = SessionClient(takes_dsn=True, host="192.0.2.1", local_domains=["example.org"])
+    peer = SessionClient(host="192.0.2.1", local_domains=["example.org"])
     assert b"DSN" not in await peer.say(b"EHLO c\r\n")
     assert codes(await peer.say(MAIL + b"RCPT TO:<c@example.org> NOTIFY=SUCCESS\r\n")) == [250, 555]
     await peer.finish()
@@ -48,7 +41,7 @@ async def test_a_stranger_cannot_request_notifications() -> None:
 @pytest.mark.parametrize("members", [1, 1000])
 async def test_recipients_that_do_not_fit_into_a_log_entry_wait_for_the_next_message(members: int) -> None:
     people = People()
-    peer = SessionClient(takes_dsn=True, people=people, local_domains=["d"], max_recipients=3000)
+    peer = SessionClient(people=people, local_domains=["d"], max_recipients=3000)
     await peer.say(b"EHLO c\r\n" + MAIL)
     for number in range(3000 // members):
         targets = tuple(f"{'ü' * 100}{number}.{member}@far.example" for member in range(members))
@@ -78,7 +71,7 @@ async def test_every_alias_is_kept_for_the_search(rcpts: bytes, given: dict[str,
     people = People()
     people.aliases["team@d"] = RecipientAnswer(addresses=("ann@far", "bob@far"))
     people.aliases["boss@d"] = RecipientAnswer(addresses=("bob@far",))
-    peer = SessionClient(takes_dsn=True, people=people, local_domains=["d"])
+    peer = SessionClient(people=people, local_domains=["d"])
     await peer.say(b"EHLO c\r\n" + MAIL + b"".join(b"RCPT TO:%b\r\n" % each for each in rcpts.split(b"|")) + TEXT)
     [(envelope, _)] = peer.accepted
     assert envelope.dsn.given_addresses() == given

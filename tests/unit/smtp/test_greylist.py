@@ -132,7 +132,6 @@ async def test_a_rule_limits_any_client_by_hour_and_day_and_neither_counts_the_o
         assert codes(await peer.say(DATA)) == [354, 250]
     other = await connect(members, "192.0.2.2", rules=[rule])
     assert await offer(other, 4) == [250] * 4
-    assert other.server.host.handler.chain_for(other.session.session).limits is not None
 
 
 async def test_an_unknown_recipient_is_refused_at_once_and_does_not_count(members: Members) -> None:
@@ -163,13 +162,11 @@ async def test_a_sender_whose_spf_passes_is_not_greylisted(members: Members) -> 
         ("127.0.0.1", False, {"greylist_s": 60, "client_recipients_per_hour": 1, "user_recipients_per_hour": 1}, False),
     ],
 )
-async def test_only_the_clients_concerned_are_checked_and_lose_the_fast_path(
+async def test_only_the_clients_concerned_are_checked(
     members: Members, host: str, user: bool, settings: dict[str, Any], is_concerned: bool
 ) -> None:
     peer = await connect(members, host, user=user, **settings)
     assert (await offer(peer, 2))[-1] == (451 if is_concerned else 250)
-    if peer.engine == "fast":
-        assert (peer.server.host.handler.chain_for(peer.session.session).limits is None) is is_concerned
 
 
 async def test_open_transactions_count_and_the_refusal_names_the_login(

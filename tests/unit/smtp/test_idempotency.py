@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.config import RuleSettings
-from smtpraft.features import Feature
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.smtp.checks import idempotency
 from smtpraft.smtp.checks.idempotency import BOUNDARIES_MAX, fingerprint_of
@@ -82,8 +81,8 @@ MESSAGE = render("-1")[0]
 ENVELOPE = b"MAIL FROM:<a@b>\r\nRCPT TO:<c@d>\r\nRCPT TO:<e@d>\r\n"
 
 
-def of(text: bytes, level: int = Feature.ANY_TEXT) -> bytes:
-    return fingerprint_of(b"envelope", [text], level)
+def of(text: bytes) -> bytes:
+    return fingerprint_of(b"envelope", [text])
 
 
 def test_new_dates_ids_signatures_and_boundaries_leave_the_fingerprint_as_it_is() -> None:
@@ -91,7 +90,7 @@ def test_new_dates_ids_signatures_and_boundaries_leave_the_fingerprint_as_it_is(
     assert {of(render(suffix)[0]).hex() for suffix in ("-1", "-2", "_much.longer")} == {
         "cfa472deaca87bb74eae2b68f1a55c00"
     }
-    assert fingerprint_of(b"envelope", [MESSAGE[:9], b"", MESSAGE[9:]], Feature.REPEATS) == of(MESSAGE)
+    assert fingerprint_of(b"envelope", [MESSAGE[:9], b"", MESSAGE[9:]]) == of(MESSAGE)
 
 
 def counted_offsets() -> list[int]:
@@ -178,7 +177,7 @@ def test_with_any_text_only_key_and_subject_count(text: bytes) -> None:
 def test_with_any_text_another_key_subject_or_envelope_makes_another_message() -> None:
     changes = [(b"-7", b"-8"), (b"reset", b"Reset"), (b"-7", b"-7;"), (b"Your", b"A"), (b"Subject", b"X-Subject")]
     others = [ANY.replace(*change) for change in changes] + [ANY + b"Subject: Again\r\n"]
-    found = {of(text) for text in [ANY, *others]} | {fingerprint_of(b"another", [ANY], Feature.ANY_TEXT)}
+    found = {of(text) for text in [ANY, *others]} | {fingerprint_of(b"another", [ANY])}
     assert len(found) == len(others) + 2
 
 
@@ -201,7 +200,7 @@ def test_with_any_text_another_key_subject_or_envelope_makes_another_message() -
 )
 def test_in_doubt_any_text_is_only_part_of_the_key(header: bytes) -> None:
     one, other = header + b"\r\n1\r\n", header + b"\r\n2\r\n"
-    assert of(one, Feature.REPEATS) == of(one) != of(other)
+    assert of(one) != of(other)
 
 
 # In a session
@@ -216,55 +215,51 @@ async def submitted(peer: SessionClient, envelope: bytes = ENVELOPE, text: bytes
 
 
 async def greeted(**settings: Any) -> SessionClient:
-    peer = SessionClient(**{"level": Feature.REPEATS, **settings})
+    peer = SessionClient(**settings)
     await peer.say(b"EHLO client.test\r\n")
     return peer
 
 
 @pytest.mark.usefixtures("engine")
-@pytest.mark.parametrize("level", [Feature.REPEATS - 1, Feature.REPEATS])
 @pytest.mark.parametrize("who", ["trusted", "user", "stranger"])
-async def test_keys_are_announced_and_honoured_for_own_clients_from_their_level_on(who: str, level: int) -> None:
+async def test_keys_are_announced_and_honoured_for_own_clients(who: str) -> None:
     if who == "user":
-        peer = await met(People(), level=level)
+        peer = await met(People())
         assert codes(await peer.say(PLAIN)) == [235]
     else:
-        peer = await greeted(level=level, host="192.0.2.1" if who == "stranger" else "127.0.0.1", local_domains=["d"])
-    is_honoured = who != "stranger" and level == Feature.REPEATS
-    assert (b"250-XIDEMPOTENCY\r\n" in peer.output) == is_honoured
+        peer = await greeted(host="192.0.2.1" if who == "stranger" else "127.0.0.1", local_domains=["d"])
+    is_honoured = who != "stranger"
+    assert (b"250-XIDEMPOTENCY ANY-TEXT\r\n" in peer.output) == is_honoured
     envelope = FROM_ANN + b"RCPT TO:<c@d>\r\n"
     assert bool(await submitted(peer, envelope)) == is_honoured
     assert not await submitted(peer, envelope, MESSAGE.replace(b"Idem", b"X-Idem"))
 
 
 @pytest.mark.usefixtures("engine")
-@pytest.mark.parametrize("level", [Feature.ANY_TEXT - 1, Feature.ANY_TEXT])
-async def test_any_text_is_announced_and_honoured_from_its_level_on(level: int) -> None:
-    peer, is_honoured = await greeted(level=level), level == Feature.ANY_TEXT
-    assert (b"250-XIDEMPOTENCY ANY-TEXT\r\n" in peer.output) == is_honoured
+async def test_any_text_is_announced_and_honoured() -> None:
+    peer = await greeted()
+    assert b"250-XIDEMPOTENCY ANY-TEXT\r\n" in peer.output
     texts = (b"\r\n1\r\n", b"\r\n" + b"a line\r\n" * 20_000)
     one, other = [await submitted(peer, text=ANY + text) for text in texts]
-    assert (one == other) == is_honoured
+    assert one == other
     assert await submitted(peer, ENVELOPE.replace(b"<c@d>", b"<f@d>"), ANY + texts[0]) != one
 
 
 @pytest.mark.parametrize(
-    ("level", "text", "fingerprint"),
+    ("text", "fingerprint"),
     [
-        (Feature.ANY_TEXT, MESSAGE, "911f00d293c5d30ff64677106596045c"),
+        (MESSAGE, "911f00d293c5d30ff64677106596045c"),
         (
-            Feature.ANY_TEXT,
             b"Idempotency-Key: reset-7; v2\r\nSubject: Hello\r\n\r\n1\r\n",
             "61843b59565c57c0672e2b3423463afc",
         ),
-        (Feature.ANY_TEXT, b"Received: by a relay\r\n" + ANY + b"\r\n1\r\n", "b4ca998b6ea022a16694ade36427f234"),
-        (Feature.ANY_TEXT - 1, ANY + b"\r\n1\r\n", "caba5cae11e35c0c031ec4f8f09d4876"),
+        (b"Received: by a relay\r\n" + ANY + b"\r\n1\r\n", "b4ca998b6ea022a16694ade36427f234"),
     ],
-    ids=["multipart", "another ending", "any-text, passed on", "any-text, below its level"],
+    ids=["multipart", "another ending", "any-text, passed on"],
 )
-async def test_other_fingerprints_are_those_that_release_0_5_0_makes(level: int, text: bytes, fingerprint: str) -> None:
+async def test_other_fingerprints_are_those_that_release_0_5_0_makes(text: bytes, fingerprint: str) -> None:
     envelope = b"MAIL FROM:<a@b> RET=HDRS ENVID=1\r\nRCPT TO:<c@d> NOTIFY=NEVER\r\nRCPT TO:<e@d>\r\n"
-    assert (await submitted(await greeted(level=level), envelope, text)).hex() == fingerprint
+    assert (await submitted(await greeted(), envelope, text)).hex() == fingerprint
 
 
 @pytest.mark.usefixtures("engine")
@@ -289,7 +284,7 @@ async def test_each_part_of_the_envelope_counts_but_not_the_order_of_recipients(
 
 
 async def test_the_login_counts_and_the_address_of_a_trusted_client_does_not() -> None:
-    envelope, user = FROM_ANN + b"RCPT TO:<c@d>\r\n", await met(People(), level=Feature.REPEATS)
+    envelope, user = FROM_ANN + b"RCPT TO:<c@d>\r\n", await met(People())
     await user.say(PLAIN)
     trusted = {await submitted(await greeted(host=host), envelope) for host in ("127.0.0.1", "127.0.0.2")}
     assert len(trusted) == 1

@@ -252,10 +252,10 @@ async def test_a_bare_octet_in_a_command_is_refused(bad: bytes) -> None:
     await peer.finish()
 
 
-async def test_a_bare_octet_in_content_ends_the_session() -> None:
+async def test_a_session_that_is_ended_lingers_and_takes_no_more_input() -> None:
     peer = SessionClient(relay_networks=[], local_domains=["d"])
-    await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
-    assert (await peer.say(b"Subject: x\n.\nNOOP\r\n.\r\n")).startswith(b"554 5.5.2 ")
+    await peer.say(b"EHLO c\r\n" + MAIL + RCPT)
+    assert (await peer.say(b"BDAT many\r\nNOOP\r\n")).startswith(b"501 5.5.4 ")
     assert peer.transport.half_closed
     assert not peer.transport.closed  # else the reply could be lost on the way
     peer.hear(b"MAIL FROM:<smuggled@x>\r\n")

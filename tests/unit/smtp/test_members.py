@@ -32,7 +32,6 @@ async def beside(acceptance: AcceptanceLimits, **arguments: object) -> SessionCl
         (MAIL + b"RCPT TO:<c%d@mx.test>\r\n", 550),
         (MAIL + b"RCPT TO:<root>\r\n", 501),
         (b"MAIL FROM:<root>\r\n", 501),
-        (MAIL + LOCAL + b"DATA\r\nSubject: bare\n\r\n.\r\n", 554),
     ],
 )
 async def test_a_client_of_another_members_relay_network_is_deferred(

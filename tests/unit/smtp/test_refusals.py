@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from smtpraft.errors import NotReplicated
-from smtpraft.features import Feature
 from smtpraft.spool.history.refusals import RefusedMail
 from tests.rig.parts.session import SessionClient, codes
 
@@ -71,18 +70,14 @@ async def test_a_history_that_fails_changes_no_reply() -> None:
     await peer.finish()
 
 
-@pytest.mark.parametrize("has_details", [False, True])
-async def test_the_message_id_is_always_logged_and_is_replicated_only_from_its_level_on(
-    caplog: pytest.LogCaptureFixture, has_details: bool
-) -> None:
+async def test_the_message_id_is_logged_and_replicated(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     peer = SessionClient()
-    object.__setattr__(peer.server.host.services, "level", lambda: Feature.DETAILS if has_details else 1)
     await peer.say(ENVELOPE + TEXT + ENVELOPE + b"Subject: it gets one\r\n.\r\n")
     ids = ["<1@b>", "<t-2@mx.test>"]
     assert [line.partition(" message_id=")[2] for line in caplog.messages if "Reception" in line] == list(
         map(repr, ids)
     )
     replicated = [(envelope.trace, envelope.message_id) for envelope, _ in peer.accepted]
-    assert replicated == (list(zip(("t-1", "t-2"), ids, strict=True)) if has_details else [("", "")] * 2)
+    assert replicated == list(zip(("t-1", "t-2"), ids, strict=True))
     await peer.finish()

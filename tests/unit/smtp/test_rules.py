@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import threading
 from typing import Any
 
 import pytest
 from msgspec import msgpack
 
-from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config, RuleSettings
 from smtpraft.errors import NotReplicated
 from smtpraft.policy.recipients.result import RecipientAnswer, routed_via
@@ -40,8 +38,6 @@ def table(*rules: str) -> list[RuleSettings]:
 
 async def greeted(*rules: str, **options: Any) -> SessionClient:
     peer = SessionClient(rules=table(*rules), **options)
-    host = peer.server.host
-    host.services = dataclasses.replace(host.services, level=lambda: LEVEL)
     peer.server.configure(peer.settings, options.get("keys", ()))
     peer.reconnect()
     await peer.say(b"EHLO client.test\r\n" + (PLAIN if options.get("submission") else b""))
@@ -78,17 +74,13 @@ async def test_a_refusal_waits_for_rcpt_beats_all_else_and_is_named(caplog: pyte
     assert peer.server.statistics.rules_applied == {"spam": 1}
 
 
-async def test_mail_on_which_no_rule_acts_stays_on_the_fast_path() -> None:
+async def test_mail_on_which_no_rule_acts_is_unchanged() -> None:
     others = ('sender = "x@y.example"', 'recipient = "/^x/"', 'header = "X-Spam"')
     rules = [*(f"{each}, {NO}" for each in others), 'remove_headers = "User-Agent"', 'set_sender = "a@mx.test"']
     peer = await greeted(*rules, host=STRANGER)
     assert await send(peer) == TAKEN
-    assert peer.server.statistics.messages_in_lane == (peer.server.host.front is not None)
     assert peer.server.statistics.rules_applied == {}
     assert peer.accepted[0][0].sender == "joe@far.example"
-    [check] = peer.session._chain.limits.message_checks
-    added = (b"", b"X-Spam: 1\r\n", b"User-Agent: 1\r\n")
-    assert [check(peer.session.session, [field + LETTER]) for field in added] == [True, False, False]
     assert await send(peer, "joe@far.example", ANN, "x@mx.test") == [250, 250, 550, 354, 250]
     assert await send(peer, content=b"User-Agent: 1\r\n" + LETTER) == TAKEN
     assert b"User-Agent" not in peer.accepted[-1][1]
@@ -342,7 +334,6 @@ async def test_a_rule_asks_for_tls() -> None:
     assert await send(peer) == [250, 530]
     peer.session.session.tls = "TLSv1.3 some cipher"
     assert await send(peer) == TAKEN
-    assert peer.server.statistics.messages_in_lane == (peer.server.host.front is not None)
 
 
 @pytest.mark.parametrize("later", [False, True])

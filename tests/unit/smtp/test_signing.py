@@ -9,7 +9,6 @@ import pytest
 
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
-from smtpraft.features import Feature
 from smtpraft.settings.signing import signer_of
 from smtpraft.smtp.session import OVERDUE_COMMIT_S
 from tests.rig.dkim import made, verdicts
@@ -62,19 +61,13 @@ async def test_mail_of_our_own_clients_is_signed_behind_its_trace_line() -> None
     await peer.finish()
 
 
-@pytest.mark.parametrize(
-    ("level", "is_covered"), [(1, True), (Feature.SIGNED_FEEDBACK - 1, False), (Feature.SIGNED_FEEDBACK, True)]
-)
-async def test_feedback_fields_are_signed_unless_an_older_node_may_renew_the_signature(
-    level: int, is_covered: bool
-) -> None:
-    """A new cluster is at level 1 when its first message arrives."""
-    peer = SessionClient(keys=[KEY], signer_of=signer_of, level=level)
+async def test_feedback_fields_are_signed() -> None:
+    peer = SessionClient(keys=[KEY], signer_of=signer_of)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT.replace(b"From:", b"Feedback-ID: spring\r\nFrom:"))
     assert await answered(peer, 6) == [220, 250, 250, 250, 354, 250]
     [(_, content)] = peer.accepted
     assert verdicts(content, ZONE) == [True]
-    assert verdicts(content.replace(b"ID: spring", b"ID: autumn"), ZONE) == [not is_covered]
+    assert verdicts(content.replace(b"ID: spring", b"ID: autumn"), ZONE) == [False]
     await peer.finish()
 
 
@@ -107,7 +100,7 @@ async def test_mail_of_a_domain_without_a_key_is_committed_at_once() -> None:
 
 async def test_new_keys_are_for_new_sessions() -> None:
     peer = SessionClient(signer_of=signer_of)
-    peer.server.configure(SmtpSettings(hostname="mx.test", engine=peer.engine), [KEY])
+    peer.server.configure(SmtpSettings(hostname="mx.test"), [KEY])
     await peer.say(b"EHLO c\r\n" + MAIL + TO + TEXT)
     assert b"DKIM-Signature" not in peer.accepted[0][1]
     await peer.finish()
@@ -122,7 +115,7 @@ async def test_new_keys_are_for_new_sessions() -> None:
 
 async def test_signing_runs_in_a_thread_and_replies_stay_in_order() -> None:
     signer = Slow()
-    peer = SessionClient(keys=[KEY], signer_of=lambda keys, level: signer)
+    peer = SessionClient(keys=[KEY], signer_of=lambda keys: signer)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     await answered(peer, 5)
     peer.hear(b"NOOP\r\n")
@@ -138,7 +131,7 @@ async def test_signing_runs_in_a_thread_and_replies_stay_in_order() -> None:
 async def test_mail_that_cannot_be_signed_goes_unsigned(caplog: pytest.LogCaptureFixture) -> None:
     signer = Slow(fails=True)
     signer.go_on.set()
-    peer = SessionClient(keys=[KEY], signer_of=lambda keys, level: signer)
+    peer = SessionClient(keys=[KEY], signer_of=lambda keys: signer)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     assert (await answered(peer, 6))[-1] == 250
     assert b"Signed" not in peer.accepted[0][1]
@@ -150,7 +143,7 @@ async def test_mail_that_cannot_be_signed_goes_unsigned(caplog: pytest.LogCaptur
 async def test_a_client_that_leaves_while_its_message_is_signed_has_sent_it() -> None:
     """Devices hang up after the dot and never look for the reply."""
     signer = Slow()
-    peer = SessionClient(keys=[KEY], signer_of=lambda keys, level: signer)
+    peer = SessionClient(keys=[KEY], signer_of=lambda keys: signer)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     await until(lambda: len(signer.threads) == 1)
     peer.session.connection_lost(None)
@@ -161,7 +154,7 @@ async def test_a_client_that_leaves_while_its_message_is_signed_has_sent_it() ->
 
 async def test_the_time_for_the_commit_begins_after_the_signature(monkeypatch: pytest.MonkeyPatch) -> None:
     signer = Slow()
-    peer = SessionClient(keys=[KEY], signer_of=lambda keys, level: signer, commit_timeout_s=10)
+    peer = SessionClient(keys=[KEY], signer_of=lambda keys: signer, commit_timeout_s=10)
     peer.gate = peer.loop.create_future()
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     await until(lambda: len(signer.threads) == 1)

@@ -79,13 +79,6 @@ async def stop_in_data() -> SessionClient:
     return peer
 
 
-async def stop_in_the_fast_paths_data() -> SessionClient:
-    peer = await greeted()
-    await peer.say(DATA)
-    await peer.say(TEXT)
-    return peer
-
-
 async def stop_between_chunks() -> SessionClient:
     peer = await greeted()
     await peer.say(b"NOOP\r\n" + MAIL + RCPT + b"BDAT %d\r\n%b" % (len(TEXT), TEXT))
@@ -152,7 +145,6 @@ SCENARIOS: list[Scenario] = [
     close_while_committing,
     close_while_submitting,
     stop_in_data,
-    stop_in_the_fast_paths_data,
     stop_between_chunks,
     time_out_in_data,
     await_memory,
@@ -184,7 +176,6 @@ def transitions(monkeypatch: pytest.MonkeyPatch) -> set[tuple[SessionState, Sess
             seen.add((self._state, state))
             super()._enter(state)
 
-    monkeypatch.setattr(server, "Front", None)
     monkeypatch.setattr(server, "SessionProtocol", Recording)
     return seen
 
@@ -225,4 +216,4 @@ async def test_an_ended_session_is_freed_without_the_garbage_collector() -> None
         gc.set_debug(0)
         gc.garbage.clear()
         gc.enable()
-    assert not leaked & {"SessionProtocol", "FrontProtocol", "Client", "Transaction", "ContentReader", "Chunks"}
+    assert not leaked & {"SessionProtocol", "Client", "Transaction", "ContentReader", "Chunks"}

@@ -6,7 +6,6 @@ import asyncio
 import email.message
 import smtplib
 import socket
-import sys
 from importlib import resources
 
 import pytest
@@ -131,11 +130,7 @@ async def test_two_listeners_and_a_failed_start(start_server: StartServer) -> No
 
 async def test_the_250_waits_for_the_commit(start_server: StartServer, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock()
-    for name in sys.modules.keys() & {
-        "smtpraft.smtp.session",
-        "smtpraft.smtp.fastpath._front",
-    }:  # they time the wait
-        monkeypatch.setattr(sys.modules[name], "monotonic", clock.time)
+    monkeypatch.setattr("smtpraft.smtp.session.monotonic", clock.time)
     server = await start_server()
     server.shut_gate()
     client = await server.connect()

@@ -1,4 +1,4 @@
-"""No byte sequence but CRLF.CRLF ends a message, and what others take for an end is refused, never accepted.
+"""No byte sequence but CRLF.CRLF ends a message, and what others take for an end is repaired, and stays content.
 
 The endings are those that were found to work against other servers (SEC Consult, 2023; hannob/smtpsmug).
 """
@@ -30,40 +30,24 @@ SMUGGLED = b"MAIL FROM:<admin@victim>\r\nRCPT TO:<joe@victim>\r\nDATA\r\nFrom: a
 
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS.keys())
 @pytest.mark.parametrize("at_once", [True, False], ids=["one-write", "octets"])
-async def test_a_malformed_end_of_data_is_refused_and_the_connection_closed(
-    start_server: StartServer, ending: bytes, at_once: bool
-) -> None:
+async def test_a_malformed_end_of_data_is_content(start_server: StartServer, ending: bytes, at_once: bool) -> None:
     server = await start_server(relay_networks=[], local_domains=["d"])
     client = await server.connect()
     await client.begin_data()
-    data = b"Subject: x\r\n\r\nouter" + ending + SMUGGLED
+    data = b"Subject: x\r\n\r\nouter" + ending + SMUGGLED + b"QUIT\r\n"
     if at_once:
         await client.say(data)
     else:
         for place in range(len(data)):
             client.writer.write(data[place : place + 1])
             await asyncio.sleep(0)
-    output = await client.hear_all()
-    assert output.startswith(b"554 5.5.2 ")
-    assert output.count(b"\r\n") == 1
-    assert not server.accepted
-    client.writer.close()
-
-
-@pytest.mark.parametrize("ending", [ending for ending in ENDINGS.values() if b"\0" not in ending])
-async def test_a_malformed_end_of_data_from_a_trusted_network_is_content(
-    start_server: StartServer, ending: bytes
-) -> None:
-    """Its lines may end with LF; they become lines of mail, and the end is CRLF.CRLF for all."""
-    server = await start_server()
-    client = await server.connect()
-    await client.begin_data()
-    await client.say(b"Subject: x\r\n\r\nouter" + ending + SMUGGLED + b"QUIT\r\n")
     assert [line[:3] for line in (await client.hear_all()).splitlines()] == [b"250", b"221"]
     ((envelope, content),) = server.accepted
     assert envelope.sender == "a@b"
     assert b"smuggled\r\n" in content
     assert content.count(b"\r") == content.count(b"\n") == content.count(b"\r\n")
+    assert b"\0" not in content
+    client.writer.close()
 
 
 @pytest.mark.parametrize("ending", [b"\n", b"\r", b"\0\r\n", b"\r\0\n"])

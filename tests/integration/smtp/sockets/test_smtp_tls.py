@@ -1,4 +1,4 @@
-"""TLS with clients, on real sockets: both event loops, both engines, both halves."""
+"""TLS with clients, on real sockets: both event loops, compiled and plain."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ import pytest
 import trustme
 
 from smtpraft.compiled import is_compiled
-from smtpraft.config import ENGINES
 from smtpraft.protocols.tls import server as tls_server
 from smtpraft.protocols.tls.layer import OLD_CIPHERS
 from smtpraft.protocols.tls.server import LAST_FLIGHT_BYTES_MAX
@@ -33,7 +32,6 @@ from tests.rig.waiting import LIMIT_S, until
 
 from .server import Client, ServerRig, StartServer, turns
 
-PLAIN = "fast, plain"
 NAME = "mx.test"
 FROM = b"MAIL FROM:<" + ANN.encode() + b">"
 
@@ -43,19 +41,16 @@ def shop(tmp_path: Path) -> CertificateFolder:
     return CertificateFolder(tmp_path)
 
 
-@pytest.fixture(params=[*ENGINES, *([PLAIN] if is_compiled(session_module) else [])])
-def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    if request.param == PLAIN:
+@pytest.fixture(params=["compiled", "plain"] if is_compiled(session_module) else ["plain"])
+def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "plain":
         monkeypatch.setattr("smtpraft.smtp.server.SessionProtocol", plain_modules()["session"].SessionProtocol)
-        return "fast"
-    return str(request.param)
 
 
 @pytest.fixture
-async def server(start_server: StartServer, shop: CertificateFolder, engine: str) -> ServerRig:
+async def server(start_server: StartServer, shop: CertificateFolder, engine: None) -> ServerRig:
     """A server with a listener for other servers and one for people who want TLS at once."""
     return await start_server(
-        engine=engine,
         certificates=shop.read(shop.files(NAME)),
         listen=["127.0.0.1:0", "submissions=127.0.0.1:0"],
         people=People(),
@@ -156,13 +151,13 @@ async def test_plain_text_in_the_place_of_a_handshake_ends_the_connection(server
 
 
 async def test_starttls_takes_no_argument_and_needs_a_certificate(
-    start_server: StartServer, shop: CertificateFolder, engine: str
+    start_server: StartServer, shop: CertificateFolder, engine: None
 ) -> None:
-    with_certificate = await start_server(engine=engine, certificates=shop.read(shop.files(NAME)))
+    with_certificate = await start_server(certificates=shop.read(shop.files(NAME)))
     client = await with_certificate.connect()
     await client.greet()
     assert await client.ask(b"STARTTLS now") == 501
-    without = await start_server(engine=engine)
+    without = await start_server()
     client = await without.connect()
     await client.hear()
     await client.say(b"EHLO client.example\r\n")
@@ -461,10 +456,10 @@ async def test_a_client_that_is_silent_in_the_handshake_is_disconnected(
 
 
 async def test_too_many_connections_cost_no_handshake(
-    start_server: StartServer, shop: CertificateFolder, engine: str
+    start_server: StartServer, shop: CertificateFolder, engine: None
 ) -> None:
     server = await start_server(
-        engine=engine, certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"], max_connections=1
+        certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"], max_connections=1
     )
     first = await server.connect(ssl=shop.client(), server_hostname=NAME)
     await first.greet()
@@ -473,9 +468,8 @@ async def test_too_many_connections_cost_no_handshake(
     assert server.smtp.statistics.connections_denied == {"total": 1}
 
 
-async def test_the_proxy_header_precedes_tls(start_server: StartServer, shop: CertificateFolder, engine: str) -> None:
+async def test_the_proxy_header_precedes_tls(start_server: StartServer, shop: CertificateFolder, engine: None) -> None:
     server = await start_server(
-        engine=engine,
         certificates=shop.read(shop.files(NAME)),
         listen=["submissions=127.0.0.1:0"],
         proxy_protocol=["127.0.0.0/8"],
@@ -558,14 +552,12 @@ async def test_a_node_that_is_cut_off_turns_new_clients_away_on_each_listener(
 
 
 async def test_a_banned_client_reads_its_421_inside_tls(
-    start_server: StartServer, shop: CertificateFolder, engine: str
+    start_server: StartServer, shop: CertificateFolder, engine: None
 ) -> None:
     people = People()
     people.banned.add("127.0.0.1")
     certificates = shop.read(shop.files(NAME))
-    server = await start_server(
-        engine=engine, certificates=certificates, listen=["submissions=127.0.0.1:0"], people=people
-    )
+    server = await start_server(certificates=certificates, listen=["submissions=127.0.0.1:0"], people=people)
     client = await server.connect(ssl=shop.client(), server_hostname=NAME)
     assert await client.hear_all() == b"421 4.7.0 mx.test Error: too many failed logins, come back later\r\n"
     assert server.smtp.statistics.connections_denied == {"banned": 1}

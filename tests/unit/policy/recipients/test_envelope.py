@@ -15,7 +15,7 @@ async def accepted(*recipients: str) -> tuple[Envelope, bytes]:
     """Send a message with these arguments of RCPT TO. `crew` is an alias of Bob and Cleo."""
     people = People(False)
     people.aliases["crew@mx.test"] = RecipientAnswer(addresses=("bob@mx.test", "cleo@mx.test"))
-    peer = SessionClient(people=people, takes_dsn=True)
+    peer = SessionClient(people=people)
     commands = ["EHLO x", "MAIL FROM:<a@far.example>", *(f"RCPT TO:{each}" for each in recipients), "DATA", ""]
     await peer.say("\r\n".join(commands).encode())
     await peer.say(b"Subject: x\r\n\r\n.\r\n")
@@ -50,7 +50,7 @@ async def test_the_largest_alias_fits_into_an_envelope_with_any_dsn_parameters(p
     people = People(False)
     addresses = tuple(f"{number}@mx.test".rjust(ADDRESS_BYTES_MAX, "x") for number in range(REACHED_MAX))
     people.aliases["all@mx.test"] = RecipientAnswer(addresses=addresses)
-    peer = SessionClient(people=people, takes_dsn=True)
+    peer = SessionClient(people=people)
     await peer.say(f"EHLO x\r\nMAIL FROM:<a@far.example> SMTPUTF8\r\nRCPT TO:<all@mx.test> {parameters}\r\n".encode())
     await peer.say(b"DATA\r\n")
     await peer.say(b"Subject: x\r\n\r\n.\r\n")

@@ -1,30 +1,29 @@
-"""Splits SMTP input into commands and content, in pure Python. This is the specification of `_fastscan`.
+"""Splits SMTP input into commands and content.
 
 Only CRLF ends a line. A bare CR, LF or NUL invalidates the whole command line up to its CRLF, so text that a careless
 relay let into an address cannot start a new command (RFC 5321 §2.3.8, §4.1.1.4).
 
-In content, such a byte refuses the message at once. Two servers that disagree about line ends see different messages in
-the same bytes, which allows SMTP smuggling (CVE-2023-51764 and others). A trusted client (`loose`) may end content
-lines with LF. They are converted to CRLF, and still only CRLF.CRLF ends the message, so no bare line end is relayed.
+In content, such bytes are repaired for every client (`body.unstuffed`), and only CRLF.CRLF ends the message. Checks,
+rules, filters, signatures and the next server all see the repaired text. So no two of them can disagree about its
+lines, which would allow SMTP smuggling (CVE-2023-51764 and others) or hide a forged field.
 
 No object is created per line of content.
 """
 
 from __future__ import annotations
 
+import enum
 import re
 from typing import Final
 
-from smtpraft.protocols.mail.lineends import crlf_unstuffed, undecided
-from smtpraft.smtp.scan.faults import COMMAND_BYTES_MAX_EXTENDED, BareOctet, LineFault
+from smtpraft.protocols.mail.body import find_end, unstuffed
 
-__all__ = ["CommandLines", "ContentReader", "plain_path"]
+COMMAND_BYTES_MAX_EXTENDED: Final = 2048  # MAIL and RCPT: long and non-ASCII addresses, parameters (RFC 6531 §3.4)
 
 _END: Final = b"\r\n.\r\n"
-_LINE_WITH_DOT: Final = b"\r\n."
-_STARTS_OF_END: Final = (b"\r\n.\r", b"\r\n.", b"\r\n", b"\r")  # longest first
+_UNDECIDED: Final = (b"\r\n.\r", b"\r\n.", b"\r\n", b"\n.", b"\r", b"\n")  # longest first
 _BLOCK_BYTES: Final = 128 * 1024  # small arrivals are gathered into blocks of this size
-_ROOM_BYTES: Final = 64 * 1024
+
 
 _ATOM: Final = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+"
 _SUBDOMAIN: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
@@ -32,6 +31,13 @@ _PLAIN_PATH: Final = re.compile(rf"<({_ATOM}(?:\.{_ATOM})*)@({_SUBDOMAIN}(?:\.{_
 _PLAIN_BYTES_MAX: Final = 255  # of a local part, and of a domain (RFC 5321 §4.5.3.1.2)
 
 Command = tuple[bytes, "str | None", int]
+
+
+class LineFault(enum.Enum):
+    """The reason why a line is not a valid command."""
+
+    BARE = "bare CR, LF or NUL in a command"
+    TOO_LONG = "line too long"
 
 
 def plain_path(text: str) -> tuple[str, str, int] | None:
@@ -49,8 +55,6 @@ def plain_path(text: str) -> tuple[str, str, int] | None:
 class CommandLines:
     """Splits input into command lines. The result does not depend on how the input is divided into packets."""
 
-    __slots__ = ("_data", "_discarding", "_position")
-
     def __init__(self) -> None:
         self._data = b""
         self._position = 0
@@ -62,11 +66,6 @@ class CommandLines:
             data = self._data[self._position :] + data
         self._data = data
         self._position = 0
-
-    @property
-    def is_in_faulty_line(self) -> bool:
-        """True if the next input continues a line whose fault has already been reported."""
-        return self._discarding
 
     @property
     def waiting_bytes(self) -> int:
@@ -129,6 +128,14 @@ def _command(line: bytes) -> Command:
         return verb.upper(), None, len(line)
 
 
+def _undecided(data: bytes) -> bytes:
+    """Return the suffix of `data` whose meaning depends on the next input: it may end a line, or the message."""
+    for suffix in _UNDECIDED:
+        if data.endswith(suffix):
+            return suffix
+    return b""
+
+
 class ContentReader:
     """Reads the content after DATA. The result does not depend on how the input is divided into packets.
 
@@ -138,26 +145,10 @@ class ContentReader:
     It holds at most `size_max_bytes` plus the current input. A longer message is read to its end and discarded.
     """
 
-    __slots__ = (
-        "_blocks",
-        "_gathered",
-        "_held",
-        "_loose",
-        "_room",
-        "_started",
-        "_undecided",
-        "ascii",
-        "forgotten",
-        "rest",
-        "size_bytes",
-        "size_max_bytes",
-    )
-
-    def __init__(self, size_max_bytes: int, loose: bool = False) -> None:
-        """If `loose` is true, lines may end with a bare LF, and a bare CR becomes a space."""
+    def __init__(self, size_max_bytes: int) -> None:
         self.size_max_bytes = size_max_bytes
         self.size_bytes = 0
-        """The size of the content so far without stuffed dots (as for SIZE, RFC 1870 §5), even if discarded."""
+        """The size of the content so far, repaired and without stuffed dots (RFC 1870 §5), even if discarded."""
         self.ascii = True
         """True if all bytes so far are ASCII."""
         self.forgotten = False
@@ -167,48 +158,22 @@ class ContentReader:
         # Start as if after a line end, so that a dot at the very start ends an empty message.
         self._held = b"\r\n"
         self._started = False
-        self._loose = loose
-        self._undecided = b""  # a line end that is held back because stuffed dots may follow
-        self._room: memoryview | None = None
         self._blocks: list[bytes] = []
         self._gathered = bytearray()
 
     def feed(self, data: bytes) -> bool:
-        """Process received bytes. Return True if the content is complete.
-
-        Raises:
-            BareOctet: the content has a bare CR, a bare LF or a NUL. No later input can be trusted.
-        """
+        """Process received bytes. Return True if the content is complete."""
         data = self._held + data
-        dot = data.find(_LINE_WITH_DOT)
-        if dot >= 0:
-            # Nearly always the first dot that begins a line is the last line.
-            stuffed = not data.startswith(_END, dot)
-            end = data.find(_END, dot) if stuffed else dot
-            if end >= 0:
-                self.rest = data[end + len(_END) :]
-                self._settle(data[: end + 2], stuffed)
-                return True
-        # Hold back a possible start of the end marker, so that no piece ends inside a CRLF or between CRLF and a dot.
-        self._held = next((start for start in _STARTS_OF_END if data.endswith(start)), b"")
-        if self._held:
-            data = data[: -len(self._held)]
-        if data:
-            self._settle(data, dot >= 0)
+        end = find_end(data)
+        if end >= 0:
+            self.rest = data[end + len(_END) :]
+            self._keep(data[: end + 2], True)
+            return True
+        self._held = _undecided(data)
+        end = len(data) - len(self._held)
+        if end:
+            self._keep(data[:end].rstrip(b"\r"), False)  # a run of CRs counts as one, and its last one is held
         return False
-
-    def room(self) -> memoryview:
-        """Return a buffer of some tens of KiB to receive into. Call `filled` before any other method."""
-        if self._room is None:
-            self._room = memoryview(bytearray(_ROOM_BYTES))
-        return self._room
-
-    def filled(self, count: int) -> bool:
-        """Like `feed`, for the first `count` bytes of the buffer that `room` last returned."""
-        room = self.room()
-        if not 0 <= count <= len(room):
-            raise ValueError(f"{count} octets in a room of {len(room)}")
-        return self.feed(bytes(room[:count]))
 
     def forget(self) -> None:
         """Discard the content so far and all that follows, but keep looking for its end."""
@@ -225,16 +190,8 @@ class ContentReader:
         self._gathered = bytearray()
         return blocks
 
-    def _settle(self, data: bytes, stuffed: bool) -> None:
-        line_ends = data.count(b"\r\n")
-        if data.count(b"\r") != line_ends or data.count(b"\n") != line_ends or b"\0" in data or self._undecided:
-            if not self._loose or b"\0" in data:
-                raise BareOctet
-            data = self._undecided + data
-            self._undecided = undecided(data)
-            data = crlf_unstuffed(data.rstrip(b"\r").removesuffix(self._undecided))
-        elif stuffed:
-            data = data.replace(_LINE_WITH_DOT, b"\r\n")  # RFC 5321 §4.5.2
+    def _keep(self, data: bytes, is_last: bool) -> None:
+        data = unstuffed(data)
         if not self._started:
             self._started = True
             data = data[2:]
@@ -246,10 +203,10 @@ class ContentReader:
             return
         if self.ascii and not data.isascii():
             self.ascii = False
-        if len(data) < _BLOCK_BYTES // 4 or self._gathered:
+        if self._gathered or (len(data) < _BLOCK_BYTES // 4 and not is_last):
             self._gathered += data
             if len(self._gathered) >= _BLOCK_BYTES:
                 self._blocks.append(bytes(self._gathered))
                 self._gathered = bytearray()
-        else:
+        elif data:
             self._blocks.append(data)
