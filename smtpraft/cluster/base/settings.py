@@ -90,7 +90,8 @@ class NodeOptions:
     tls: str = _DEFAULTS.tls
     found: bool = _DEFAULTS.found
     hold_level: int | None = None
-    """While this node is a member, neither the cluster's level nor the state machine's rises above this number."""
+    """While this node is a member, neither the cluster's level nor the state machine's rises above this number.
+    A machine's `level_min` is reached all the same."""
     erasing: str = _DEFAULTS.erasing
     """Only for the mail queue. The log of any other machine is compacted by its size alone."""
 

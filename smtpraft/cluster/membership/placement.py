@@ -250,7 +250,7 @@ class Placement:
         try:
             await self._requests.ask(node, PING, {}, self._ping_s)
         except Declined:
-            pass  # an older release declines the ping, which measures the round trip just as well
+            pass  # a busy node declines the ping, which measures the round trip just as well
         except (NotReplicated, OutcomeUnknown):
             return None
         return min(self._clock() - began, self._distances.least_s(node))

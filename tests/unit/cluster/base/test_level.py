@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from smtpraft.cluster.base import entry_format
-from smtpraft.cluster.base.level import FIRST, LEVEL, Level, announced_by, capped, mark
+from smtpraft.cluster.base.level import FIRST, LEVEL, PREVIOUS, Level, announced_by, capped, mark
 from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
-from smtpraft.cluster.state.members import KnownMembers, Member, encode_context, encode_found
+from smtpraft.cluster.state.members import KnownMembers, Member, Members, encode_context, encode_found
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, encode_conf_change
 from smtpraft.errors import NewerFormat
@@ -18,6 +18,7 @@ from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2
 from smtpraft.types import NodeId
 
 A, B, C, D = (NodeId(f"node-{number}") for number in (1, 2, 3, 4))
+FLOOR = Level(PREVIOUS, PREVIOUS)
 NOW = Level(LEVEL, LEVEL)
 NEXT = Level(LEVEL + 1, LEVEL + 1)
 RAISE = bytes((entry_format.RAISE,))
@@ -147,22 +148,66 @@ def test_the_level_never_falls() -> None:
     assert log.level == NOW
 
 
-def test_the_level_survives_restarts_snapshots_and_the_first_release() -> None:
-    """What the first release stores, and hands on, is enough to know what each node knows."""
+def test_the_level_and_what_the_members_announce_survive_a_restart() -> None:
     log = Log()
     for node in (A, B, C):
         log.up(node, NOW)
-    notes = msgspec.msgpack.decode(log.sessions.encode())
-    assert notes[0] == 2  # which the first release reads
-    assert len(notes) == 3
     log.restart()
     assert log.sessions.members.known == KnownMembers(FIRST, NOW)
     assert isinstance(log.put(RAISE), Raised)
-    assert msgspec.msgpack.decode(log.sessions.encode())[0] == 3  # which it refuses: "upgrade this node"
     log.restart()
     assert log.level == NOW
     log.up(A, NOW)
     assert type(log.put(RAISE)) is Skipped
+
+
+@pytest.mark.parametrize(("version", "common"), [(1, FIRST), (2, NOW)])
+def test_notes_without_a_level_are_at_the_first(version: int, common: Level) -> None:
+    log = Log()
+    sessions = {node: log.up(node, NOW) for node in (A, B, C)}
+    _, *parts = msgspec.msgpack.decode(log.sessions.encode())
+    old = Sessions.decode(msgspec.msgpack.encode([version, *parts[:version]]))
+    assert old.open_sessions() == sessions
+    assert old.members.founded == (version == 2)
+    assert old.members.known == KnownMembers(FIRST, common)
+
+
+def test_a_floor_raises_the_level_whoever_is_absent_or_holds_it() -> None:
+    log = Log()
+    session = log.up(A, capped(NOW, 1))
+    assert log.put(entry_format.encode_command(session, 1, 1, b"x")).level == 0
+    assert isinstance(log.put(entry_format.encode_floor(FLOOR)), Raised)
+    assert log.put(entry_format.encode_command(session, 2, 1, b"x")).level == PREVIOUS
+    assert type(log.put(entry_format.encode_floor(FLOOR))) is Skipped  # from the next leader
+    assert type(log.put(RAISE)) is Skipped
+    assert log.level == FLOOR
+
+
+def test_a_floor_lowers_no_level_and_a_malformed_one_is_skipped() -> None:
+    log = Log()
+    assert type(log.put(entry_format.encode_floor(FLOOR) + b"x")) is Skipped
+    assert log.level == FIRST
+    for node in (A, B, C):
+        log.up(node, NOW)
+    log.put(RAISE)
+    assert type(log.put(entry_format.encode_floor(FLOOR))) is Skipped
+    assert log.level == NOW
+
+
+def test_a_floor_has_fixed_bytes_and_stops_a_node_that_does_not_know_its_level() -> None:
+    assert entry_format.encode_floor(Level(8, 258)).hex() == "0600080102"
+    with pytest.raises(NewerFormat, match="upgrade this node"):
+        Log().put(entry_format.encode_floor(NEXT))
+
+
+def test_a_state_without_members_keeps_its_level() -> None:
+    """A restore removes the members."""
+    log = Log()
+    log.put(entry_format.encode_floor(FLOOR))
+    log.sessions.members = Members()
+    log.restart()
+    assert not log.sessions.members.founded
+    assert log.level == FLOOR
 
 
 @pytest.mark.parametrize("newer", [Level(LEVEL + 1, LEVEL), Level(LEVEL, LEVEL + 1)])
@@ -194,5 +239,5 @@ def test_each_change_of_the_supported_levels_is_reported_once() -> None:
 
 
 def test_an_unknown_kind_of_entry_stops_a_node() -> None:
-    with pytest.raises(NewerFormat, match=r"entry 2 is of kind 6.*upgrade this node"):
+    with pytest.raises(NewerFormat, match=rf"entry 2 is of kind {entry_format.KINDS}.*upgrade this node"):
         Log().put(bytes((entry_format.KINDS,)) + b"whatever a later release does")
