@@ -75,8 +75,7 @@ class NodeStatus:
     proposal_age_s: float = 0.0
     """For how long the oldest pending command has waited."""
     stalled: Mapping[NodeId, str] = field(default_factory=dict, hash=False)
-    """The nodes that do not do their work, each with its cause: `disk`, `database`, `link` or `cpu`. A node with the
-    cause `starved` gets too little processor time, but keeps up."""
+    """The nodes that do not do their work, each with its cause: `disk`, `database`, `link` or `cpu`."""
     level_hold: int | None = None
     """This node's `NodeOptions.hold_level`."""
     level_held_by: tuple[NodeId, ...] = ()

@@ -96,8 +96,7 @@ class ProposalBatcher:
     def forwarded(self, sender: NodeId, payloads: Sequence[tuple[int, bytes]]) -> None:
         """Queue the proposals that a follower forwarded, keeping their order.
 
-        A membership change is dropped, because this leader has not checked it. A deposed leader of release 0.3.0 or
-        older may send one.
+        A membership change is dropped, because this leader has not checked it.
         """
         if self._held_bytes > HELD_BYTES_MAX:
             log.debug("dropped proposals=%d sender=%s reason='too many wait'", len(payloads), sender)
@@ -141,7 +140,7 @@ class ProposalBatcher:
             self._gather_until = now + GATHER_S if self._heartbeats.majority_is_near and not self.has_more else 0.0
         for node in self._senders:
             self._outbound.hurry(node, core.log.last_index)
-            if node not in self._heartbeats.near and self._outbound.knows_synced(node):
+            if node not in self._heartbeats.near:
                 core.await_commit(node)
         return True
 

@@ -87,7 +87,7 @@ class LinkTest:
             inward.count(self._transport.bulk_bytes(node))
         passed = {node for node, (outward, inward) in self.links.items() if outward.passed and inward.passed}
         failed = self.links.keys() - passed
-        is_sound = self._is_majority(passed | (present - testable))  # nodes of older releases cannot be tested
+        is_sound = self._is_majority(passed | (present - testable))  # a node without a connection cannot be tested
         self.bad -= {me, *passed} if is_sound else passed
         self.timed_out -= passed
         is_crowded_out = is_sound and (failed & present) - self.bad and self._are_slow(passed - late)

@@ -20,7 +20,7 @@ from smtpraft.consensus.messages import ConfState, Message, MessageType
 from smtpraft.types import NodeId
 
 NO_ROOM_BIT: Final = 1 << 63
-"""A flag in a follower's disk lag field: its disk is too full for mail. Older releases read it as a very slow disk."""
+"""A flag in a follower's disk lag field: its disk is too full for mail."""
 
 NEAR_S: Final = 0.001
 """A peer that answers a heartbeat this quickly is at the same site, where a frame costs as much as a round trip."""

@@ -65,7 +65,7 @@ class NodeAnswer(msgspec.Struct, frozen=True):
     members: list[Row] = []
     voters: list[str] = []
     process: int = 0
-    """The incarnation of its process. Releases below level 5 leave out this field and the following."""
+    """The incarnation of its process."""
     moves: dict[int, int] = {}
     """The id of the last move that it has stored, by data directory; see `moves.py`."""
     refused: list[int] = []
@@ -172,7 +172,7 @@ class Conversation:
         while dialler.established is None:
             data = await self._reader.read(READ_BYTES)
             if not data:
-                raise ConnectionResetError("it closed the connection; a node of an older release cannot answer")
+                raise ConnectionResetError("it closed the connection")
             if answer := dialler.receive(data) if stream is None else stream.shake_hands(dialler, data):
                 self._writer.write(answer)
         self._rest = dialler.established.rest

@@ -40,8 +40,6 @@ Invariant: a peer counts a process only if that shows exactly the last move that
   only used to show our own move there. No member is dialled or counted at a hint.
 - **A name** is an address like any other. If it comes to mean another machine, no move is needed, and the same
   confirmation rests on whoever changes DNS.
-- **Releases below level 5** ignore moves, and follow the log, whose entry is valid at every level. They count the mover
-  only once they have applied that. As leaders they would never append it, so `move` is declined if one answers.
 
 What remains: an old machine that runs, and reaches only peers that neither the mover nor an informed member reaches,
 can form a majority with them. And an outdated copy of a machine that is off is like a disk that has lost writes: the
@@ -239,8 +237,6 @@ class MemberMoves:
                 raise Declined(f"{verdict.value}; try again in a minute")
             if verdict is not MoveVerdict.UNOPPOSED:
                 raise Declined(self._stop_for_good(verdict.value))
-            if older := [each.node for each in answers if not each.process]:
-                raise Declined(f"{older[0]} runs a release that knows no moves: upgrade it first")
             moves = [move]
         try:
             self._store(moves, hints)

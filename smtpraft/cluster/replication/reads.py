@@ -4,8 +4,8 @@ Reads that arrive together begin a round, identified by a context. When the core
 readers wait until this node has applied that index. So do the readers of all earlier rounds, which began before it. A
 round without an answer is followed by another, and its answer still counts if it is merely late.
 
-A reader may instead wait only for the last binding command (`read_barrier.py`). From level 6 on, the leader names that
-command in the context of its answer. An older leader returns the context unchanged. Big endian:
+A reader may instead wait only for the last binding command (`read_barrier.py`). The leader names that command in the
+context of its answer. Big endian:
 
     request   process 8 bytes | round u64 | "?"
     answer    process 8 bytes | round u64 | "?" | index u64
@@ -72,8 +72,6 @@ class Reads:
 
     def answer_context(self, context: bytes, read_index: int) -> bytes:
         """As leader: return the context for the answer to a follower's confirmed round."""
-        if context[_ROUND_END:] != _ASKS_BINDING:
-            return context
         return context + self.binding.needed_index(read_index).to_bytes(8, "big")
 
     def confirmed(self, state: ReadState, applied_index: int) -> None:

@@ -6,9 +6,7 @@ import asyncio
 import contextlib
 import os
 import shutil
-import subprocess
-import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +19,6 @@ from smtpraft.cluster.operations import moves
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
 from smtpraft.errors import NotReplicated, Removed, Stopped
 from smtpraft.storage.errors import IdentityMismatch
-from tests.rig.cluster.previous import unbuilt
 from tests.rig.ports import PortBlock
 from tests.rig.waiting import LIMIT_S, until
 
@@ -271,48 +268,3 @@ async def test_a_peer_that_missed_the_move_leaves_the_old_machine_on_the_word_of
     await site.wait_stopped_for_good(A)
     await until(lambda: moved.traffic()[C].connected)
     await site.write("a2", C)
-
-
-OLDER_NODE = """
-import asyncio, sys
-from smtpraft.cluster import MemoryMachine, Node, NodeOptions, Peer, derive_cluster_id
-
-class Silent(MemoryMachine):
-    def command(self, item): pass
-    def dump(self): return b""
-    def load(self, state): pass
-
-async def main(folder, *ports):
-    *peers, own = (Peer(name, "127.0.0.1", int(port)) for name, port in zip("abc", ports))
-    given = "c", folder + "/data", derive_cluster_id("", "abc"), (own.host, own.port), tuple(peers)
-    options = NodeOptions(*given, secret=b"s" * 16, segment_bytes=1 << 20, election_timeout_ms=60_000, lease_ms=200_000)
-    await Node(options, Silent(folder + "/state")).start()
-    await asyncio.to_thread(sys.stdin.read)
-
-asyncio.run(main(*sys.argv[1:]))
-"""
-
-
-@pytest.mark.slow
-async def test_a_member_of_the_previous_release_prevents_a_move_or_follows_the_log(
-    empty_site: Site, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    site, environ = empty_site, os.environ | unbuilt("6f1245e8", tmp_path_factory)
-    command = [sys.executable, "-c", OLDER_NODE, str(tmp_path), *(str(site.peer(name, 0).port) for name in NAMES)]
-
-    @contextlib.contextmanager
-    def older_node() -> Iterator[None]:
-        with subprocess.Popen(command, stdin=subprocess.PIPE, env=environ) as process:
-            try:
-                yield
-            finally:
-                process.kill()
-
-    with older_node():
-        await site.found(A, B)
-        with pytest.raises(Declined, match="c runs a release that knows no moves"):
-            await site.move(A, 1)
-    assert await site.move(A, 1) == (B,)
-    await site.write(A)
-    with older_node():
-        await until(lambda: site.nodes[A]._moves._is_accepted_by(C))

@@ -22,6 +22,7 @@ from smtpraft.cluster import (
 )
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.machine import Item, NoRoom
+from smtpraft.cluster.base.queries import NO_ARGUMENTS, NoArguments, Query
 from smtpraft.cluster.membership.leader_duties import LeaderDuties
 from smtpraft.cluster.state.applier import ApplyResult, Batch
 from smtpraft.consensus.messages import EntryRange, Message, MessageType
@@ -30,6 +31,7 @@ from smtpraft.fastlog import FRAME_HEADER_BYTES, Log, decode_heartbeat
 from smtpraft.storage.errors import WalCorrupt
 from smtpraft.types import NodeId
 from tests.integration.cluster.nodes import EXAMPLE, Cluster, SteadyCluster
+from tests.rig.parts.queries import always
 from tests.rig.waiting import LIMIT_S, until
 
 
@@ -50,27 +52,27 @@ async def test_a_command_is_applied_by_every_node(cluster: Cluster) -> None:
         assert cluster.machines[node.id].get("colour") == "green"  # type: ignore[attr-defined]
 
 
-async def test_members_are_asked_by_the_name_of_a_query(cluster: Cluster) -> None:
+async def test_members_answer_queries(cluster: Cluster) -> None:
     """The first member answers at once, the second never, and the third does not know the query."""
     first, *others = nodes = [node for _, node in sorted(cluster.nodes.items())]
     await until(lambda: all(peer.reachable for node in nodes for peer in node.status().peers))
-    first.inquiries.answer("double", lambda arguments: asyncio.sleep(0, {"is": 2 * arguments["of"]}))
-    nothing = dict.fromkeys(cluster.nodes)
+    name = Query("name", NoArguments, str, timeout_s=LIMIT_S)
+    first.serve(name, always(first.id))
     for node in nodes:
-        assert await node.ask_members("double", {"of": 2}, timeout_s=LIMIT_S) == nothing | {first.id: {"is": 4}}
-        assert all((await node.ask_members("clock", {}, timeout_s=LIMIT_S)).values())
+        assert (await node.ask_all(name, NO_ARGUMENTS)).by_node == {first.id: first.id}
     if others:
         slow, unaware = others
-        assert await slow.ask_member(first.id, "double", {"of": 3}, timeout_s=LIMIT_S) == {"is": 6}
+        assert await slow.ask(first.id, name, NO_ARGUMENTS) == first.id
         with pytest.raises(Declined):
-            await first.ask_member(unaware.id, "double", {}, timeout_s=LIMIT_S)
-        slow.member_facts.answer("never", lambda _: asyncio.Event().wait())
+            await first.ask(unaware.id, name, NO_ARGUMENTS)
+        never = Query("never", NoArguments, str, timeout_s=0.01)
+        slow.serve(never, lambda _: asyncio.Event().wait())
         with pytest.raises(OutcomeUnknown):
-            await first.ask_member(slow.id, "never", {}, timeout_s=0.01)
-        assert await slow.ask_members("never", {}, timeout_s=0.01) == nothing
+            await first.ask(slow.id, never, NO_ARGUMENTS)
+        assert (await slow.ask_all(never, NO_ARGUMENTS)).by_node == {}
     await first.stop()
     with pytest.raises(Stopped):
-        await first.ask_members("double", {"of": 2}, timeout_s=LIMIT_S)
+        await first.ask(first.id, name, NO_ARGUMENTS)
 
 
 async def test_concurrent_commands_share_syncs(cluster: Cluster) -> None:

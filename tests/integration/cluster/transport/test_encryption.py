@@ -16,12 +16,14 @@ import pytest
 
 from smtpraft import fastlog
 from smtpraft.cluster.base.addresses import Peer
+from smtpraft.cluster.base.level import LEVEL, PREVIOUS
 from smtpraft.cluster.network import connection, tls, transport
 from smtpraft.cluster.network.handshake import (
     Acceptor,
     Channel,
     Dialler,
     HandshakeRefused,
+    NodeIdentity,
     Reason,
     refusal,
 )
@@ -35,11 +37,11 @@ from .members import CLUSTER, FAKE, ONE, THREE, TWO, TYPE, Cluster, Driver, Fake
 
 TEXT = b"for nobody else's eyes"
 ANSWER = NodeAnswer(TWO, CLUSTER, TEXT.decode(), 1, True, "0")
-OLD = replace(FAKE, version_max=2)
+OLD = replace(FAKE, version_max=PREVIOUS)
 
 
 class Stripper(Tap):
-    """Answers TLS as an older release would, and passes clear text on."""
+    """Answers TLS with a refusal in clear text, and passes clear text on."""
 
     def alter(self, data: bytes, back: asyncio.StreamWriter) -> bytes:
         if not tls.is_tls(data):
@@ -116,11 +118,7 @@ def test_a_relay_with_its_own_certificate_is_refused(run: Run, ports: Iterator[l
 
 
 @pytest.mark.parametrize(("dialler_on", "acceptor_on"), [(True, True), (True, False), (False, True)])
-def test_nobody_forces_clear_text_even_before_a_node_knows_the_level(
-    run: Run, ports: Iterator[list[int]], dialler_on: bool, acceptor_on: bool
-) -> None:
-    """Neither node was told a level: so it is after a restart, and with an empty data directory."""
-
+def test_nobody_forces_clear_text(run: Run, ports: Iterator[list[int]], dialler_on: bool, acceptor_on: bool) -> None:
     async def test() -> None:
         async with (
             cluster_of(ports) as cluster,
@@ -134,16 +132,6 @@ def test_nobody_forces_clear_text_even_before_a_node_knows_the_level(
             assert second.stats(ONE).incoming == 0
 
     run(test())
-
-
-def test_a_forged_old_version_does_not_get_clear_text() -> None:
-    own = replace(FAKE, requires_tls=True)
-    dialler, acceptor = Dialler(replace(own, node=ONE), TWO, Channel.BULK), Acceptor(own, {ONE: 0})
-    hello = dialler.start()
-    forged = hello[:13] + (2).to_bytes(2) + hello[15:]  # version_max
-    proof = dialler.receive(acceptor.receive(forged))
-    with pytest.raises(HandshakeRefused, match="do not have the same secret"):
-        acceptor.receive(proof)
 
 
 def test_a_changed_record_ends_the_connection_and_nothing_else(run: Run, ports: Iterator[list[int]]) -> None:
@@ -160,37 +148,36 @@ def test_a_changed_record_ends_the_connection_and_nothing_else(run: Run, ports: 
     run(test())
 
 
-def test_an_older_release_has_clear_text_until_level_3_and_is_then_told_to_upgrade(
-    run: Run, ports: Iterator[list[int]]
-) -> None:
+def test_the_previous_release_is_told_to_upgrade_once_the_level_has_risen(run: Run, ports: Iterator[list[int]]) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster:
             one = Driver()
-            first = await cluster.start(ONE, one, with_peers=(TWO,))
-            first.need(2)
+            first = await cluster.start(ONE, one, with_peers=(TWO,), requires_tls=False)
             old, late = [await FakePeer.connect(cluster.port(ONE)) for _ in range(2)]
             await old.shake(Dialler(OLD, ONE, Channel.BULK))
             await old.send(fastlog.encode_frame(TYPE, TEXT))
             await until(lambda: one.frames and len(first._unauthenticated) == 1)
-            assert first.stats(TWO).encrypted is False
 
-            first.need(3)
+            first.need(LEVEL)
             assert b"upgrade this node" in await old.rest()
             dialler = Dialler(OLD, ONE, Channel.BULK)
             await late.shake(dialler)  # it was accepted before the level rose
             assert b"upgrade this node" in dialler.established.rest + await late.rest()
-            for peer in (old, late):
-                peer.close()
-
-            first.removed = {(TWO, 7): 1}
-            for identity in (OLD, replace(OLD, directory=7)):
-                peer = await FakePeer.connect(cluster.port(ONE))
-                with pytest.raises(HandshakeRefused, match="upgrade this node"):
-                    await peer.shake(Dialler(identity, ONE, Channel.BULK))
+            later = await FakePeer.connect(cluster.port(ONE))
+            with pytest.raises(HandshakeRefused, match="upgrade this node"):
+                await later.shake(Dialler(OLD, ONE, Channel.BULK))
+            for peer in (old, late, later):
                 peer.close()
             assert len(one.frames) == 1
 
     run(test())
+
+
+@pytest.mark.parametrize("identity", [FAKE, OLD])
+def test_no_version_gets_clear_text_from_a_node_that_requires_tls(identity: NodeIdentity) -> None:
+    hello = Dialler(replace(identity, requires_tls=False), ONE, Channel.BULK).start()
+    with pytest.raises(HandshakeRefused, match="requires TLS"):
+        Acceptor(replace(FAKE, node=ONE, requires_tls=True), {TWO: 0}).receive(hello)
 
 
 def test_a_connection_is_replaced_before_its_key_is_used_up(run: Run, ports: Iterator[list[int]]) -> None:

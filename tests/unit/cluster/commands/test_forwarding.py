@@ -139,10 +139,10 @@ def test_a_follower_hands_out_no_more_than_its_link_takes(bench: Bench) -> None:
     assert [type(error) for error in answers] == [NotReplicated]
 
 
-@pytest.mark.parametrize(("sender", "knows", "told"), [(N2, True, False), ("far", False, False), ("far", True, True)])
-def test_only_a_far_follower_of_a_release_that_knows_how_commits_by_itself(bench, sender, knows, told) -> None:
+@pytest.mark.parametrize(("sender", "told"), [(N2, False), ("far", True)])
+def test_only_a_far_follower_commits_by_itself(bench, sender, told) -> None:
     awaiting = []
-    bench.core.await_commit, bench.outbound.knows_synced = awaiting.append, lambda peer: knows
+    bench.core.await_commit = awaiting.append
     bench.batcher.forwarded(sender, [(ENTRY_NORMAL, b"mail")])
     bench.batcher.turn(100.0)
     assert awaiting == ([sender] if told else [])

@@ -35,7 +35,7 @@ def lead_over_links(bytes_per_s, padding_bytes=0, ping_s=0.001):
         asked[node] += stall_frames.decode(stall_frames.StallVerdict, frame[FRAME_HEADER_BYTES:]).wants_padding
 
     transport = SimpleNamespace(
-        who=lambda node: SimpleNamespace(version=stall_frames.VERSION_MIN),
+        who=lambda node: object(),
         bulk_bytes=lambda node: int(now * bytes_per_s[node]) + asked[node] * padding_bytes,
         backlog_bytes=lambda node: 1,
         send_control=send_control,
@@ -81,7 +81,7 @@ def test_a_starved_node_stays_stalled_however_seldom_it_answers(report_s, heartb
     """No node is ahead of it, so its disk is not the cause."""
     now, stalled_at = 0.0, []
     beats = SimpleNamespace(contact_at=lambda node: now - heartbeat_age_s * (node == "b"), round_trip_s={}, applied={})
-    who = SimpleNamespace(version=stall_frames.VERSION_MIN)
+    who = object()
     stalls = leader_of(beats, SimpleNamespace(who=lambda _: who, send_control=lambda *_: None, connected=bool), 0)
     stalls._core.applied_index = beats.applied["b"] = 7
     while (now := now + 0.25) <= 40:

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smtpraft.cluster.base.level import LEVEL, PREVIOUS, STOP_ALL
 from smtpraft.cluster.network.handshake import (
     ADDRESS_BYTES_MAX,
     MOVES_MAX,
@@ -27,9 +28,9 @@ from smtpraft.types import NodeId
 
 CLUSTER = bytes(range(16))
 SECRET = b"a secret of 24 bytes ..."
-ONE = NodeIdentity(NodeId("node-1"), CLUSTER, 11, SECRET, version_max=1)
-TWO = NodeIdentity(NodeId("node-2"), CLUSTER, 22, SECRET, version_max=1)
-GOLDEN = Path(__file__).parents[3] / "data" / "wire_handshake_v1.txt"
+ONE = NodeIdentity(NodeId("node-1"), CLUSTER, 11, SECRET, version_max=PREVIOUS)
+TWO = NodeIdentity(NodeId("node-2"), CLUSTER, 22, SECRET, version_max=PREVIOUS)
+GOLDEN = Path(__file__).parents[3] / "data" / "wire_handshake_v8.txt"
 
 
 def fixed(byte: int) -> Callable[[int], bytes]:
@@ -70,8 +71,8 @@ def test_two_nodes_of_a_cluster_agree_on_who_they_are(secret: bytes | None, chan
     assert dialler.established is not None
     assert acceptor.established is not None
     out, inn = dialler.established, acceptor.established
-    assert (out.peer, out.incarnation, out.version, out.channel, out.rest) == ("node-2", 22, 1, channel, b"")
-    assert (inn.peer, inn.incarnation, inn.version, inn.channel, inn.rest) == ("node-1", 11, 1, channel, b"")
+    assert (out.peer, out.incarnation, out.version, out.channel, out.rest) == ("node-2", 22, PREVIOUS, channel, b"")
+    assert (inn.peer, inn.incarnation, inn.version, inn.channel, inn.rest) == ("node-1", 11, PREVIOUS, channel, b"")
 
 
 def test_the_handshake_works_byte_by_byte() -> None:
@@ -104,8 +105,8 @@ def test_bytes_behind_the_handshake_are_not_lost() -> None:
         (dial(replace(ONE, secret=b"x" * 16)), accept(), Reason.SECRET, "do not have the same secret"),
         (dial(replace(ONE, secret=None)), accept(), Reason.SECRET, "node-2 has a secret, node-1 has none"),
         (dial(), accept(replace(TWO, secret=None)), Reason.SECRET, "node-1 has a secret, node-2 has none"),
-        (dial(replace(ONE, version_min=2, version_max=4)), accept(), Reason.VERSION, "1 to 1, node-1 speaks 2 to 4"),
-        (dial(), accept(replace(TWO, version_min=2, version_max=2)), Reason.VERSION, "2 to 2, node-1 speaks 1 to 1"),
+        (dial(replace(ONE, version_min=1, version_max=7)), accept(), Reason.VERSION, f"speaks 1 to 7; {STOP_ALL}"),
+        (dial(), accept(replace(TWO, version_min=9, version_max=9)), Reason.VERSION, "9 to 9, node-1 speaks 8 to 8"),
     ],
 )
 def test_a_non_member_is_refused_and_both_sides_learn_why(
@@ -121,7 +122,7 @@ def test_a_non_member_is_refused_and_both_sides_learn_why(
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "version"), [((1, 3), (2, 5), 3), ((2, 5), (1, 3), 3), ((1, 2), (2, 2), 2), ((1, 1), (1, 9), 1)]
+    ("ours", "theirs", "version"), [((8, 9), (9, 10), 9), ((8, 9), (1, 8), 8), ((1, 8), (8, 9), 8)]
 )
 def test_the_highest_common_version_is_spoken(ours: tuple[int, int], theirs: tuple[int, int], version: int) -> None:
     dialler = dial(replace(ONE, version_min=ours[0], version_max=ours[1]))
@@ -205,10 +206,16 @@ def test_nobody_learns_a_proof_without_giving_one_first() -> None:
     assert answers[0] == answers[1]
 
 
+def fixed_ends() -> tuple[Dialler, Acceptor]:
+    one = replace(ONE, directory=1, takes_part=True, address="a:1", moves=(5,))
+    two = replace(TWO, directory=2, takes_part=True)
+    dialler = Dialler(one, TWO.node, Channel.BULK, wanted=2, dialled="b:2", random_bytes=fixed(0xD1))
+    return dialler, Acceptor(two, {ONE.node: 1}, random_bytes=fixed(0xAC))
+
+
 def messages() -> list[bytes]:
     """HELLO, CHALLENGE, PROOF, ACCEPT of a handshake with fixed nonces."""
-    dialler = Dialler(ONE, TWO.node, Channel.BULK, random_bytes=fixed(0xD1))
-    acceptor = Acceptor(TWO, {ONE.node: 0}, random_bytes=fixed(0xAC))
+    dialler, acceptor = fixed_ends()
     hello = dialler.start()
     challenge = acceptor.receive(hello)
     proof = dialler.receive(challenge)
@@ -221,8 +228,7 @@ def test_every_changed_bit_ends_in_a_refusal() -> None:
         for bit in range(len(message) * 8):
             changed = bytearray(message)
             changed[bit // 8] ^= 1 << (bit % 8)
-            dialler = Dialler(ONE, TWO.node, Channel.BULK, random_bytes=fixed(0xD1))
-            acceptor = Acceptor(TWO, {ONE.node: 0}, random_bytes=fixed(0xAC))
+            dialler, acceptor = fixed_ends()
             try:
                 data = dialler.start()
                 for step, receive in enumerate(itertools.cycle([acceptor.receive, dialler.receive])):
@@ -272,8 +278,8 @@ def test_a_message_out_of_turn_is_refused() -> None:
 
 @pytest.mark.parametrize("ours", ["dialler", "acceptor"])
 def test_a_peer_with_too_old_a_version_is_told_to_upgrade(ours: str) -> None:
-    """In words that the first release prints: those of the refusal, whichever side it is on."""
-    new = {"version_max": 3, "version_needed": 2}
+    """The peer prints the words of the refusal, whichever side it is on."""
+    new = {"version_max": LEVEL, "version_needed": LEVEL}
     dialler = dial(replace(ONE, **new) if ours == "dialler" else ONE)
     acceptor = accept(replace(TWO, **new) if ours == "acceptor" else TWO)
     refusal = refused(dialler, acceptor)
@@ -315,14 +321,14 @@ def test_the_secret_is_in_no_text() -> None:
 
 @pytest.mark.parametrize(
     "change",
-    [{"cluster_id": b"short"}, {"incarnation": -1}, {"incarnation": 1 << 64}, {"version_min": 2}, {"version_min": 0}],
+    [{"cluster_id": b"short"}, {"incarnation": -1}, {"incarnation": 1 << 64}, {"version_min": 9}, {"version_min": 0}],
 )
 def test_an_invalid_identity_is_refused(change: dict[str, object]) -> None:
     with pytest.raises(ValueError):
         replace(ONE, **change)  # type: ignore[arg-type]
 
 
-def test_the_bytes_of_version_1_stay_what_they_are() -> None:
+def test_the_bytes_of_version_8_stay_what_they_are() -> None:
     names = ("HELLO", "CHALLENGE", "PROOF", "ACCEPT")
     written = dict(line.split() for line in GOLDEN.read_text().splitlines() if line and not line.startswith("#"))
     assert written == {name: message.hex() for name, message in zip(names, messages(), strict=True)}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -32,7 +31,7 @@ class Site:
 
     def __init__(self):
         self.now, self.sent, self.probed, self.near = 0.0, [], [], list(NODES[::2])
-        self.versions, self.backlogs = dict.fromkeys(NODES, 4), dict.fromkeys(NODES, 0)
+        self.connected, self.backlogs = set(NODES), dict.fromkeys(NODES, 0)
         self.backlog_bytes = self.backlogs.get
         self.leader, self.origin, self.other = (
             payload_cache.PayloadCache(
@@ -43,7 +42,7 @@ class Site:
         self.leader.follow("leader", 1)
 
     def who(self, peer):
-        return SimpleNamespace(version=self.versions[peer])
+        return object() if peer in self.connected else None
 
     def send(self, peer, kind, head, spans=()):
         self.sent.append((peer, kind, head, b"".join(spans)))
@@ -100,13 +99,13 @@ def test_a_body_is_left_out_once_and_gets_the_leaders_header(site):
         (lambda site: None, 4096, []),
         (lambda site: None, 20_000, []),
         (lambda site: site.near.remove("leader"), 10_000, ["origin"]),
-        (lambda site: site.versions.update(leader=3), 50_000, []),
-        (lambda site: site.versions.update(other=3), 50_000, ["origin"]),
+        (lambda site: site.connected.remove("leader"), 50_000, []),
+        (lambda site: site.connected.remove("other"), 50_000, ["origin"]),
         (lambda site: site.near.remove("other"), 50_000, ["origin"]),
         (lambda site: site.backlogs.update(other=1), 50_000, ["origin"]),
         (lambda site: site.backlogs.update(leader=1), 50_000, ["origin"]),
     ],
-    ids=["small", "medium", "far leader", "old leader", "old follower", "far", "slow follower", "thin line"],
+    ids=["small", "medium", "far leader", "lost leader", "lost follower", "far", "slow follower", "thin line"],
 )
 def test_bodies_go_directly_only_where_that_pays(site, change, size, holders):
     change(site)

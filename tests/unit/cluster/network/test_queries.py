@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 import msgspec
 import pytest
 
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Absence, InvalidAnswer, NoArguments, Query
-from smtpraft.cluster.network import pages, rpc
+from smtpraft.cluster.network import pages
 from smtpraft.cluster.network.pages import KEPT_MAX, KEPT_S, PAGE_BYTES, KeptAnswers, Page, read_pages
 from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, PAGE_OPERATION, TOO_LONG, Declined
 from smtpraft.errors import RefusalCode
@@ -25,16 +24,16 @@ class Size(msgspec.Struct):
     size: int
 
 
-def pair(level: int = 4) -> tuple[QueryNetwork, QueryMember, QueryMember]:
-    network = QueryNetwork(level)
+def pair() -> tuple[QueryNetwork, QueryMember, QueryMember]:
+    network = QueryNetwork()
     return network, QueryMember(network, "a"), QueryMember(network, "b")
 
 
 async def test_each_missing_answer_has_its_reason() -> None:
     network = QueryNetwork()
-    members = {name: QueryMember(network, name) for name in ("10", "9", "down", "older", "silent", "stops", "wrong")}
+    members = {name: QueryMember(network, name) for name in ("10", "9", "down", "other", "silent", "stops", "wrong")}
     for name, member in members.items():
-        if name != "older":
+        if name != "other":
             member.serve(TEXT, always(7 if name == "wrong" else name))
     network.down, network.silent = {"down"}, {"silent"}
     members["stops"].close()
@@ -42,7 +41,7 @@ async def test_each_missing_answer_has_its_reason() -> None:
     assert list(answers.by_node.items()) == [("9", "9"), ("10", "10")]
     assert answers.missing == {
         "down": Absence.DOWN,
-        "older": Absence.DECLINED,
+        "other": Absence.DECLINED,
         "silent": Absence.TOO_SLOW,
         "stops": Absence.DOWN,
         "wrong": Absence.INVALID,
@@ -69,27 +68,11 @@ async def test_an_answer_above_the_limit_of_its_query_is_not_fetched() -> None:
     assert not network.queries[PAGE_OPERATION]
 
 
-async def test_an_older_asker_gets_the_longest_form_that_fits_and_no_pages() -> None:
-    _, asking, asked = pair(level=3)
-    asked.serve(replace(TEXT, shorter=lambda text: (text[:20_000], text[:10_000], "")), always("x" * 30_000))
-    asked.serve(replace(TEXT, name="whole"), always("x" * 30_000))
-    assert await asking.requests.ask(B, "text", {}, 5) == "x" * 10_000
-    with pytest.raises(Declined, match=TOO_LONG):
-        await asking.ask(B, replace(TEXT, name="whole"), NO_ARGUMENTS)
-    assert asked.requests._kept.size_bytes == 0
-
-
-@pytest.mark.parametrize(
-    ("text", "is_older", "code"), [("no", False, "needs-force"), ("no", True, ""), (TOO_LONG, False, "")]
-)
-async def test_a_refusal_carries_its_code(
-    text: str, is_older: bool, code: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(("text", "code"), [("no", "needs-force"), (TOO_LONG, "")])
+async def test_a_refusal_carries_its_code(text: str, code: str) -> None:
     async def refuse(_: NoArguments) -> str:
         raise Declined(text, RefusalCode.NEEDS_FORCE)
 
-    if is_older:
-        monkeypatch.setattr(rpc, "_encode", lambda number, error, _: msgspec.msgpack.encode([number, error, None]))
     _, asking, asked = pair()
     asked.serve(TEXT, refuse)
     with pytest.raises(Declined) as raised:

@@ -89,22 +89,14 @@ async def test_a_node_without_a_state_serves_no_read() -> None:
     assert not read.done()
 
 
-@pytest.mark.parametrize(("is_leader_older", "needed_index"), [(False, 2), (True, 4)])
-async def test_a_follower_waits_for_what_the_leader_names_or_else_for_all(
-    is_leader_older: bool, needed_index: int
-) -> None:
+async def test_a_follower_waits_for_what_the_leader_names() -> None:
     leader, follower = Member(b"mail", b"password", b"mail", b"mail"), Member(b"mail")
     short, whole = follower.read(), follower.read(only_binding=False)
     context = follower.begin_round()
-    follower.reads.confirmed(ReadState(4, context if is_leader_older else leader.reads.answer_context(context, 4)), 1)
+    follower.reads.confirmed(ReadState(4, leader.reads.answer_context(context, 4)), 1)
     for index in range(1, 5):
         follower.reads.applied(index)
-        assert (short.done(), whole.done()) == (index >= needed_index, index == 4)
-
-
-def test_an_older_follower_gets_its_context_back() -> None:
-    context = b"process0" + ord("?").to_bytes(8, "big")
-    assert Member(b"mail", b"mail").reads.answer_context(context, 2) == context
+        assert (short.done(), whole.done()) == (index >= 2, index == 4)
 
 
 async def test_a_late_answer_serves_the_readers_that_began_before_its_round_and_no_other() -> None:
