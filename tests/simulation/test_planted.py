@@ -90,7 +90,6 @@ def test_a_hunt_that_does_not_use_the_fast_path_is_an_error(copy: PlantedCopy, b
 @needs_lane
 def test_a_hunt_without_the_compiled_parts_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(PACKAGE.parent)
-    monkeypatch.setattr(runs.server, "Front", None)
     monkeypatch.setattr(runs.lane, "COMPILED", False)
-    with pytest.raises(SystemExit, match="the lane is not on: no compiled front, lane"):
+    with pytest.raises(SystemExit, match="the lane is not on: no compiled lane"):
         runs.check_loaded()

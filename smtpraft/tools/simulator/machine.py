@@ -26,6 +26,7 @@ from smtpraft.storage.wal import MARK_BYTES, Wal
 from smtpraft.storage.writer import WalWriter
 from smtpraft.tools.simulator import records
 from smtpraft.tools.simulator.checkers import facts
+from smtpraft.tools.simulator.checkers.levels import check_levels
 from smtpraft.tools.simulator.loop import ENDS, VirtualLoop
 from smtpraft.tools.simulator.parts import Host
 from smtpraft.tools.simulator.timeline import MS
@@ -273,6 +274,7 @@ class ObservedMachine(SpoolMachine):
     host: Host
 
     def apply(self, items: Sequence[Any], notes: bytes) -> Sequence[object]:
+        check_levels(self.host.id, items, is_held=self.host.world.timeline.now < self.host.world.plan.hold_us)
         if self.host.world.plan.has("keys") and self.host.disk.capacity_bytes is not None:
             self._roll_back(items, notes)
         results = super().apply(items, notes)

@@ -84,14 +84,8 @@ def _body(number: int, random: Random) -> bytes:
 def _accept(number: int, random: Random) -> bytes:
     sender = random.choice(("a@example.org", "", "é@example.org"))
     recipients = tuple(f"{name}@example.net" for name in "bcd"[: random.choice((1, 1, 2, 3))])
-    trace = f"trace-{number}" if _has_details(number) else ""
-    envelope = Envelope(sender, recipients, smtputf8=not sender.isascii(), trace=trace)
+    envelope = Envelope(sender, recipients, smtputf8=not sender.isascii(), trace=f"trace-{number}")
     return commands.encode_accept(envelope, [_body(number, random)])
-
-
-def _has_details(number: int) -> bool:
-    """True if the command has version 4. The others have version 1, as before a cluster has reached level 3."""
-    return number % 4 != 0
 
 
 def _key(number: int, known: KnownState, random: Random) -> RandomRequest:
@@ -112,7 +106,7 @@ def _outcome(number: int, known: KnownState, random: Random) -> RandomRequest:
     results = (Result(0, attempt, state, random.choice((0, 1000)), "4.0.0", reply),)
     bounce = b"Subject: it failed\r\n\r\n" if state is RecipientState.FAILED and random.random() < 0.7 else b""
     outcome = Outcome(message, index_of(message), results, bounce)
-    header = commands.outcome_header(outcome, names_servers=_has_details(number))
+    header = commands.outcome_header(outcome, names_servers=True)
     command = commands.encode_outcomes([header], [bounce] if bounce else [])
     return RandomRequest(command, undelivered=None if state is RecipientState.DELIVERED else message)
 

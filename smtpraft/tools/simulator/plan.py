@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from smtpraft.tools.simulator.timeline import MS
+from smtpraft.tools.simulator.timeline import MS, S
 
 NETWORK: Final = (
     "delay",
@@ -140,6 +140,9 @@ LATE_THEMES: Final = (
 
 MAIL_SHARE: Final = 0.5
 """The share of untargeted runs that have mail traffic."""
+
+HOLD_SHARE: Final = 0.25
+"""The share of runs that begin with a hold. Their level rises once all members have restarted after it."""
 
 POISON_SHARE: Final = 0.25
 """The share of runs with mail that end with a poison message, and with mail that is kept."""
@@ -416,6 +419,8 @@ class Plan:
     """The size limit of the entries in one log write; more is written in several pieces."""
     mail_every_us: int
     """The mean interval between SMTP clients."""
+    hold_us: int = 0
+    """A process that starts before this time holds the previous release's level. Every run begins below the floor."""
 
     @classmethod
     def draw(
@@ -522,6 +527,8 @@ class Plan:
         if isinstance(rounds := wanted.get("rounds"), int):
             wanted["rounds"] = min(rounds, max(1, seconds // 5))
         plan = replace(plan, **wanted)  # type: ignore[arg-type]
+        if only is None and Random(f"hold {seed}").random() < HOLD_SHARE:
+            plan = replace(plan, hold_us=seconds * S // 4)
         last = LAST_PHASE[Random(f"weather {seed}").randrange(2) :] if only is None else ()
         return replace(plan, faults=plan.faults.union(last))
 

@@ -17,6 +17,7 @@ from typing import Final, cast
 from smtpraft import fastlog
 from smtpraft.admin.troubles.readiness import Readiness
 from smtpraft.cluster.base import entry_format
+from smtpraft.cluster.base.level import PREVIOUS
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.network.rpc import Arguments
@@ -92,6 +93,7 @@ def options_of(host: Host) -> Options:
         listen=(host.member.host, host.member.port),
         peers=tuple(other.peer for node, other in world.founders.items() if node != host.id) if founds else (),
         join=() if founds else tuple((member.host, member.port) for member in others),
+        hold_level=PREVIOUS if world.timeline.now < plan.hold_us else None,
         tick_ms=tick_ms,
         election_timeout_ms=plan.election_ticks * tick_ms,
         heartbeat_interval_ms=plan.heartbeat_ticks * tick_ms,
@@ -178,7 +180,7 @@ class Process(Driver):
         self.appends = Appends(self.core, self.log, piece_bytes_max=plan.piece_bytes)
         self.roster: Roster = self.membership.roster
         node.attach(self, MembershipChanges(self, host.ask))
-        self.mail = MailSide(host, loop, node, self.proposals, self.machine, self.fail) if plan.has("mail") else None
+        self.mail = MailSide(host, loop, node, self.machine, self.fail) if plan.has("mail") else None
         if self.mail is None:
             self.readiness = Readiness(node=node, has_majority=node.has_quorum, clock=host.monotonic_s)
         else:

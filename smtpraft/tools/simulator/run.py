@@ -92,8 +92,7 @@ class RunResult:
     lane: Counter[str] = field(default_factory=Counter)
     """Usage counts of the compiled fast path; empty if it is off.
 
-    `front` counts the messages answered, `lane` the commands submitted, `round` the turns, and `ledger` the messages
-    accepted or finished.
+    `lane` counts the commands submitted, `round` the turns, and `ledger` the messages accepted or finished.
     """
     faults: Counter[str] = field(default_factory=Counter)
     trace: list[str] = field(default_factory=list)
@@ -157,8 +156,7 @@ def run_one(plan: Plan, directory: str | None = None) -> RunResult:
     result.hand_overs = world.hand_overs
     if world.traffic is not None:
         result.messages, result.repeats = world.traffic.checker.counts()
-    from_front = sum(each.messages_in_lane for each in world.smtp_statistics)
-    result.lane = world.lane_used + Counter(front=from_front, lane=from_front)
+    result.lane = world.lane_used + Counter(lane=sum(each.messages_in_lane for each in world.smtp_statistics))
     result.faults = world.faults_seen
     if result.failed:
         result.trace = [

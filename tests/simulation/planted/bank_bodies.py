@@ -22,7 +22,7 @@ BODIES: Final = (
     _bug("an append does not wait for its body", _CACHE, "self._step + WAIT_STEPS", "self._step"),
     _bug("an append waits for its body for ever", _CACHE, "if queue[0].last_step <= self._step:", "if False:"),
     _bug("a late body wakes no append", _CACHE, "for leader in list(self.waiting) for", "for leader in () for"),
-    _bug("the leader keeps a miss to itself", _CACHE, "if peer != node and self._reads_frames(peer):", "if False:"),
+    _bug("the leader keeps a miss to itself", _CACHE, "if peer != node and self._is_connected(peer):", "if False:"),
     _bug("the pause after a miss does not grow", _CACHE, "max(2 * pause_s,", "max(pause_s,"),
     _bug("an unused body is kept for ever", _CACHE, "            self.cache.expire(now)\n", "            pass\n"),
 )

@@ -20,7 +20,7 @@ KEYS: Final = (
     _bug(
         "the same key makes a repeat",
         "smtp/checks/idempotency.py",
-        "envelope.fingerprint = fingerprint_of(given, blocks, level, steps_max)",
+        "envelope.fingerprint = fingerprint_of(given, blocks, steps_max)",
         "envelope.fingerprint = bytes(FINGERPRINT_BYTES)",
     ),
     _bug(

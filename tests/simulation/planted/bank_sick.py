@@ -82,7 +82,15 @@ SICK: Final = (
         "pass",
         needs="wrong-digest",
     ),
-    Bug("a damaged database costs the log", _REBUILD, "if drops_log and gap:", "if gap:", needs="bad-row"),
+    Bug(
+        "a damaged database costs the log",
+        _REBUILD,
+        "        gap = gap_before_log(entries, applier)\n",
+        "        if gap := gap_before_log(entries, applier):\n"
+        "            from smtpraft.cluster.state.log_loss import put_log_aside\n"
+        "            stored, gap = put_log_aside(entries, wal), ''\n",
+        needs="bad-row",
+    ),
     Bug(
         "a rebuild gets no snapshot",
         "cluster/snapshot/snapshots.py",

@@ -20,7 +20,6 @@ from typing import Final
 
 import smtpraft
 from smtpraft.cluster.commands import lane
-from smtpraft.smtp import server
 from smtpraft.spool import machine
 from smtpraft.tools.simulator.campaign import RunSpec, run_spec
 from smtpraft.tools.simulator.plan import Plan
@@ -28,7 +27,7 @@ from smtpraft.tools.simulator.plan import Plan
 RUN_S: Final = 60
 """CPU seconds; more than any run needs, even on a slow machine."""
 PROOF: Final = 50
-"""Among this many commands or messages, some must have taken the fast path if it is on."""
+"""Among this many commands, some must have taken the fast path if it is on."""
 
 
 def check_loaded() -> None:
@@ -36,7 +35,6 @@ def check_loaded() -> None:
     if Path(smtpraft.__file__).parents[1] != Path.cwd():
         sys.exit(f"{smtpraft.__file__} is not the copy with the bug")
     loaded = {
-        "front": server.Front is not None,
         "lane": lane.COMPILED,
         "round": find_spec("smtpraft.cluster.replication._fastready") is not None,
         "ledger": machine.COMPILED,
@@ -45,10 +43,9 @@ def check_loaded() -> None:
         sys.exit(f"the lane is not on: no compiled {', '.join(missing)}")
 
 
-def check_used(used: Counter[str], *, commands: int, messages: int) -> None:
+def check_used(used: Counter[str], *, commands: int) -> None:
     """Exit if the passing runs had work for a compiled part that was never used."""
-    work = {"front": messages, "lane": commands, "round": commands, "ledger": commands}
-    if idle := [part for part, count in work.items() if count >= PROOF and not used[part]]:
+    if commands >= PROOF and (idle := [part for part in ("lane", "round", "ledger") if not used[part]]):
         sys.exit(f"the lane is not on: nothing went through {', '.join(idle)}")
 
 
@@ -58,7 +55,7 @@ def hunt(number: int, first: int, count: int, seconds: int, cpu_s: float, needs:
     switch_on(number)
     check_loaded()
     used: Counter[str] = Counter()
-    commands = messages = 0
+    commands = 0
     seed = first
     while seed < first + count and time.process_time() < cpu_s:
         if Plan.draw(seed, seconds=seconds).faults.issuperset(needs.split()):
@@ -67,8 +64,7 @@ def hunt(number: int, first: int, count: int, seconds: int, cpu_s: float, needs:
                 return {"seed": seed, "seeds": seed, "rule": result.rule, "text": result.text[:2000]}
             used += result.lane
             commands += result.acknowledged
-            messages += result.messages
-            check_used(used, commands=commands, messages=messages)
+            check_used(used, commands=commands)
         seed += 1
     return {"seed": None, "seeds": seed - 1}
 

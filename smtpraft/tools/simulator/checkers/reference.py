@@ -68,7 +68,6 @@ class Reference:
                     continue
                 if entry.kind == RESTORED:
                     self._sessions.members = Members()
-                    self._sessions = Sessions.decode(self._sessions.encode())  # Without members, the level is 1.
                 else:
                     self._sessions.change_members(at, entry.kind, entry.payload)
                 items.append(Skipped(at, term, stamp, crc))
