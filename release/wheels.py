@@ -385,7 +385,7 @@ def try_wheel(work: Path, wheel: Path, python: Python, *, quick: bool) -> tuple[
         took = []
         for _ in range(5):
             began = time.perf_counter()
-            run(binaries / "python", "-c", "import smtpraft.fastlog, smtpraft.cluster", cwd=here)
+            run(binaries / "python", "-c", "import smtpraft.fastlog, smtpraft.cluster.node", cwd=here)
             took.append(time.perf_counter() - began)
         round_trip(binaries, here)
         run(binaries / "smtpraft", "demo", cwd=here)  # fails if a message is lost

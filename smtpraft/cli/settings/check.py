@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
+from smtpraft.cli.checks.aliases import alias_doubts
 from smtpraft.cli.checks.settings import review
 from smtpraft.cli.checks.upgrade import upgrade_steps
-from smtpraft.cli.settings.effective import alias_doubts
 from smtpraft.cli.settings.inspection import config_paths
 from smtpraft.client import local_node
 from smtpraft.client.exits import Exit

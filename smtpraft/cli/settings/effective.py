@@ -7,19 +7,14 @@ import os
 from base64 import b64decode
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
 from typing import Any
-from urllib.parse import quote
 
 from smtpraft.cli.settings import remote
 from smtpraft.client.api import ApiClient, endpoints_from, tls_from, token_from
 from smtpraft.client.exits import CommandError
 from smtpraft.client.toml_file import parse_document
 from smtpraft.config import SETTINGS, Config, ConfigError
-from smtpraft.delivery.loops import alias_warnings
-from smtpraft.delivery.routes import Routes
-from smtpraft.policy.recipients.expansion import ExpansionError, expanded
-from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain
+from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.settings.advice import advise
 from smtpraft.settings.document.files import KEYS, ignored_settings, was_adopted, with_placeholders
 from smtpraft.settings.loading import DOCUMENT, Loaded, with_document
@@ -103,29 +98,6 @@ def passwords_of(config: Config, connect: Callable[[], ApiClient]) -> dict[str, 
             passwords = remote.read(connect(), "/v1/secrets/export", warns=False)["passwords"]
             return {name: b64decode(value) for name, value in passwords.items()}
     return {}
-
-
-def alias_doubts(file: Loaded) -> list[str]:
-    """Return the warnings about `send_as` addresses that are aliases. For a local one, the node is asked."""
-    smtp = file.config.smtp
-    local = (*smtp.local_domains, smtp.hostname)
-    routes = Routes(file.config.delivery.routes, local_domains=local, secrets={}, delimiters=smtp.recipient_delimiter)
-
-    @cache
-    def targets(name: str) -> Sequence[str]:
-        page = remote.read(client_for(file), f"/v1/aliases?limit=1000&match={quote(name)}", warns=False)
-        return next((each["targets"] for each in page["aliases"] if canonical_address(each["name"]) == name), ())
-
-    def serves(domain: str) -> bool:
-        return routes.has_domain_of(f"@{domain}")
-
-    def reached(address: str) -> Sequence[str]:
-        with contextlib.suppress(CommandError, ExpansionError):
-            if routes.has_domain_of(address) and targets(name := canonical_address(address)):
-                return expanded(name, lambda each: bool(targets(each)), targets, serves)
-        return ()
-
-    return list(alias_warnings(routes, reached))
 
 
 def _is_hidden(data_dir: str) -> bool:

@@ -24,7 +24,7 @@ def loaded_by(module: str) -> set[str]:
     [
         ("config set a b", SERVERS | {"smtpraft.delivery", "tomlkit"}),
         ("dkim list", SERVERS | {"msgspec"}),
-        ("config show", NODE),
+        ("config show", NODE | {"smtpraft.delivery.content"}),
         ("dns", NODE),
     ],
 )
