@@ -6,7 +6,7 @@ authority validate, it sends its key authorizations to all members, as the query
     request  {"authorizations": ["TOKEN.THUMBPRINT", …]}
     answer   true if the member's listener is open
 
-A key authorization is public. A member without `[acme]`, or of an older release, declines the query.
+A key authorization is public. A member without `[acme]` declines the query.
 """
 
 from __future__ import annotations

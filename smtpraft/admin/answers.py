@@ -46,7 +46,7 @@ class ApiError(Exception):
     @property
     def is_refusal(self) -> bool:
         """True if the request has certainly changed nothing."""
-        return self.status < 500 or self._view.code == "older-release"
+        return self.status < 500
 
     def response(self) -> web.Response:
         """Return the error as an HTTP response."""

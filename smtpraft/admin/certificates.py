@@ -1,7 +1,7 @@
 """The routes that list the TLS certificates of every member's SMTP listeners, and renew this node's.
 
 Mail clients use one name that has an address for each node. If one node has an old certificate or none, users would
-otherwise notice before the operator does. Nodes of older releases do not answer the RPC.
+otherwise notice before the operator does.
 """
 
 from __future__ import annotations

@@ -22,6 +22,5 @@ def renamed_condition(condition: NodeCondition, rename: Rename) -> NodeCondition
         outages=[replace(each, name=rename(each.name)) for each in condition.outages],
         refusing=[replace(each, name=rename(each.name)) for each in condition.refusing],
         hindered=[replace(each, name=rename(each.name)) for each in condition.hindered],
-        destinations=condition.destinations
-        and [replace(each, name=rename(each.name)) for each in condition.destinations],
+        destinations=[replace(each, name=rename(each.name)) for each in condition.destinations],
     )

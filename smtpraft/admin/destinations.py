@@ -22,7 +22,7 @@ class SetSuspension(Protocol):
     """Stores a suspension in the replicated state."""
 
     async def __call__(self, destination: str, why: bytes | None) -> None:
-        """Suspend a destination, or resume it if `why` is None. Raises ValueError if a member runs an older release."""
+        """Suspend a destination, or resume it if `why` is None. Raises ValueError if that cannot be stored."""
 
 
 class DestinationRequest(Struct):
@@ -80,6 +80,6 @@ class DestinationHandlers(Handlers):
         try:
             await self._set_suspension(destination, why.encode("utf-8", "replace") if why is not None else None)
         except ValueError as error:
-            raise ApiError(409, str(error), "older-release") from None
+            raise ApiError(409, str(error)) from None
         log.warning("destination %s destination=%r why=%r", "resumed" if why is None else "suspended", destination, why)
         return SuspensionView(destination, why)

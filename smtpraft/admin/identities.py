@@ -1,7 +1,7 @@
 """The public identity of each member: the hostname in its SMTP greeting, its source addresses and its DKIM keys.
 
 Each node fetches the other members' hostnames soon after it starts and then every minute, so that delivery recognizes
-an MX record that points back to the cluster. Nodes of older releases do not answer the RPC, and do not deliver by MX.
+an MX record that points back to the cluster.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from smtpraft.types import NodeId
 
 FIRST_S: Final = 1.0
 KEEP_S: Final = 60.0
-KEYS_BYTES_MAX: Final = 8 * 1024  # of names and fingerprints in one answer: nodes below level 4 cannot page
+KEYS_BYTES_MAX: Final = 8 * 1024  # of names and fingerprints in one answer
 TEXT_MAX: Final = 255
 
 
@@ -70,7 +70,7 @@ class MemberIdentityView(Struct):
         doc("A fingerprint of each public key, by DNS name; only the first ones if there are very many."),
     ]
     digest: Annotated[str | None, doc("A fingerprint of all its keys.")]
-    sources: Annotated[list[SourceView] | None, doc("Null if the member did not respond, or runs an older release.")]
+    sources: Annotated[list[SourceView] | None, doc("Null if the member did not respond.")]
 
 
 class IdentitiesView(Struct):

@@ -22,7 +22,7 @@ class LinkView(Struct):
     state: Annotated[
         str,
         choices("ok", "small", "unknown"),
-        doc("small: only small packets arrive. unknown: one of the two is down, or runs an older release."),
+        doc("small: only small packets arrive. unknown: one of the two is down."),
     ]
     packet_bytes_max: Annotated[int | None, doc("In the state `small`, about the largest packet that arrives.")] = None
 

@@ -94,8 +94,6 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
     peers = status.peers
     matches = {str(peer.id): float(peer.match_index) for peer in peers if peer.match_index is not None}
     stalled = {cause.value: float(status.stalled.get(status.node_id) == cause) for cause in Cause}
-    if stalled[Cause.CPU]:
-        stalled[Cause.STARVED] = 1  # alerts that were written for 0.4.0 use this name
     return [
         gauge("raft_has_leader", "1 if this node knows a leader.", bool(status.leader_id)),
         gauge("raft_is_leader", "1 if this node is the leader.", status.role == "leader"),
@@ -104,7 +102,7 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
         gauge("raft_abstains", "1 if this node does not vote, because its disk lost part of the log.", status.abstains),
         labelled(
             "raft_stalled",
-            "1 with the cause if this node does not do its work: disk, database, link or cpu. starved is 1 with cpu.",
+            "1 with the cause if this node does not do its work: disk, database, link or cpu.",
             "cause",
             stalled,
         ),

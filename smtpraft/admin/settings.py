@@ -31,7 +31,7 @@ class ComparedNodeView(Struct):
     state: Annotated[
         str,
         choices("current", "last-known", "unknown"),
-        doc("last-known: it is down. unknown: it runs an older release or has not reported yet, and is not compared."),
+        doc("last-known: it is down. unknown: it has not reported yet, and is not compared."),
     ]
 
 

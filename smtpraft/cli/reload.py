@@ -30,8 +30,6 @@ def reload(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _result(answer: HttpResponse) -> Result:
-    if answer.status == 404:
-        raise CommandError(Exit.UNAVAILABLE, "this node runs an older release; send it SIGHUP (`systemctl reload`)")
     return {"problems": answer.error().splitlines()} if answer.status == 409 else answer.result()
 
 

@@ -99,8 +99,6 @@ def _search(client: ApiClient, filters: dict[str, str], limit: int) -> dict[str,
     """Return the last page of a search, with the results and the silent nodes of all its pages."""
 
     def filtered(answer: HttpResponse) -> Result:
-        if answer.status == 404:
-            raise CommandError(Exit.NO_SUCH, f"no such message; {answer.endpoint} must be upgraded to search for more")
         page = answer.result({400: Exit.USAGE})
         require_filters(answer, filters.keys() - {"q"})
         return page

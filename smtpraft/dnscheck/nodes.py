@@ -46,7 +46,7 @@ def fetch_identities(client: ApiClient) -> tuple[dict[str, Any], str]:
             continue
         if answer.status == 200:
             return answer.json(), ""
-        why = f"{endpoint}: " + ("it runs an older release" if answer.status == 404 else answer.error())
+        why = f"{endpoint}: {answer.error()}"
     return {}, why
 
 
@@ -137,9 +137,7 @@ def _compare_keys(
     responded = {str(row["id"]): row for row in rows if row["digest"] is not None}
     silent = [str(row["id"]) for row in rows if row["digest"] is None]
     if silent:
-        found.doubts.append(
-            f"{', '.join(silent)} did not say which keys it signs with: it is down, or of an older release"
-        )
+        found.doubts.append(f"{', '.join(silent)} did not say which keys it signs with: it is down")
     if own not in responded:
         return
     if dict(records) != dict(keys):

@@ -64,7 +64,7 @@ def source_notes(name: str, published: Sequence[str], nodes: Sequence[str], sour
     """Yield a note for each of `nodes` whose mail may come from another address than `published`, those of `name`."""
     for node in nodes:
         if not sources.get(node):
-            why = "it has no default route" if node in sources else "it is down, or of an older release"
+            why = "it has no default route" if node in sources else "it is down"
             yield f"the address that {node} sends from is not known ({why}): those of {name} were checked instead"
         for address, _, is_present in sources.get(node, ()):
             if not is_present or not is_reserved(address) or address in published:

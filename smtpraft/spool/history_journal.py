@@ -96,7 +96,7 @@ class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     cause: int = 0
     """For a notification: the number of the message that it is about."""
     copies: bytes = b""
-    """For FATES: a list of `EnvelopeCopy`, or nothing. Release 0.5.0 ignores this field."""
+    """For FATES: a list of `EnvelopeCopy`, or nothing."""
 
 
 class JournalBatch(NamedTuple):

@@ -20,8 +20,7 @@
 When full, SUSPENDED, POLICIES, BANS and CHANGES evict their oldest record; the other spaces refuse new records. Remote
 domains choose the size of their policies, so POLICIES is also limited in bytes.
 
-The table is created with the first record. Older releases ignore it, and `Feature.RECORDS` ensures that they have left
-the cluster before it has a row.
+The table is created with the first record.
 """
 
 from __future__ import annotations

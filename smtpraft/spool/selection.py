@@ -93,13 +93,13 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Mail with `any_message_id` or `any_key` also meets this condition.
     """
     with_subdomains: bool = False
-    """True if `any_address` is `@domain`, and includes the subdomains. Release 0.6.0 ignores this field."""
+    """True if `any_address` is `@domain`, and includes the subdomains."""
     any_message_id: str = ""
     any_key: str = ""
     key: str = ""
-    """A result of `normal_key`. The queue does not store it. Needs level `Feature.AUTHORS`: older nodes ignore it."""
+    """A result of `normal_key`. The queue does not store it."""
     user: str = ""
-    """A result of `login_key`. Release 0.2.0 ignores this field, and the next."""
+    """A result of `login_key`."""
     client: str = ""
     """A result of `network_key`."""
     by_alias: bool = True

@@ -38,6 +38,7 @@ from typing import Any, Final
 import msgspec
 
 from smtpraft import __version__
+from smtpraft.cluster.base.level import PREVIOUS
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.policy.rules.listindex import ListChange, ListIndex
@@ -102,7 +103,7 @@ class NodeState(msgspec.Struct, array_like=True, frozen=True):
     term: int
     log_level: str
     log_format: str
-    level: int = 1
+    level: int = PREVIOUS
     """The cluster's level."""
     cut_off: bool = False
     """True if new connections are greeted with 421."""

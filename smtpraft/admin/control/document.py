@@ -29,7 +29,6 @@ from smtpraft.control.document import (
 from smtpraft.control.revisions import TEXT_BYTES_MAX
 from smtpraft.errors import OutcomeUnknown
 from smtpraft.spool.database.revisions import REVISIONS_KEPT, Revision
-from smtpraft.spool.recordclient import LevelTooLow
 
 CHANGE_S: Final = 180.0  # filters may take a minute to load, for the draft and again for the revision
 BODY_BYTES_MAX: Final = 3 * TEXT_BYTES_MAX + 4096  # JSON's escapes make a text up to three times as long
@@ -132,7 +131,7 @@ def document_errors() -> Iterator[None]:
         raise ApiError(409, str(error), "conflict") from None
     except NotAdopted as error:
         raise ApiError(409, str(error), "not-adopted") from None
-    except (DocumentRefused, LevelTooLow) as error:
+    except DocumentRefused as error:
         raise ApiError(422, str(error), "refused") from None
     except NeedsSocket as error:
         raise ApiError(403, str(error), "needs-socket") from None

@@ -17,7 +17,7 @@ from smtpraft.admin.tracing.search import TEXT_CHARS_MAX, FilterView
 from smtpraft.admin.views import Time, doc
 from smtpraft.control.named_tokens import NamedToken, NamedTokens, shown_expiry, token_name
 from smtpraft.spool.keyvalues import KeyConflict
-from smtpraft.spool.recordclient import LevelTooLow, Records
+from smtpraft.spool.recordclient import Records
 
 _LAST_DAY_S: Final = 253_402_214_400  # 9999-12-31; a time in milliseconds is beyond it
 
@@ -129,9 +129,6 @@ class TokenHandlers(Handlers):
             token = await self.tokens.add(body.name, body.role, login, body.expires)
         except KeyConflict:
             raise ApiError(409, f"the token {body.name} exists: revoke it, or choose another name", "exists") from None
-        except LevelTooLow as error:
-            text = str(error) if body.expires is None else f"no token was made: tokens cannot expire yet; {error}"
-            raise ApiError(409, text, "older-release") from None
         unconfirmed = await self.catch_up_all()
         warnings = []
         if login and self.lacks_user(login):

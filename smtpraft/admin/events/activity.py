@@ -76,8 +76,7 @@ class Activity(Handlers):
 
     async def unsaved_changes(self) -> list[ActivityView]:
         """Return the changes that the members have only in memory."""
-        changes = await self._collect(ActivityRequest(changes=True))
-        return [replace(each, result=each.result or "done") for each in changes]  # older releases keep only successes
+        return await self._collect(ActivityRequest(changes=True))
 
     async def own(self, request: ActivityRequest) -> ActivitiesView:
         """Answer `ACTIVITY`."""

@@ -95,11 +95,11 @@ class ChartView(Struct):
     deferred: Annotated[list[int], doc("Recipients, once for each attempt.")]
     returned: Annotated[list[int], doc("Recipients that failed for good or expired.")]
     refused: Annotated[list[int], doc("Senders, recipients and messages that got a 4xx or 5xx reply.")]
-    refused_for_now: Annotated[list[int], doc("Those of them with a 4xx reply. Release 0.2.0 counts none.")]
-    notifications: Annotated[list[int], doc("Those of `delivered` with our own notifications, from release 0.7.0 on.")]
+    refused_for_now: Annotated[list[int], doc("Those of them with a 4xx reply.")]
+    notifications: Annotated[list[int], doc("Those of `delivered` with our own notifications.")]
     ack_p50_ms: Annotated[list[float | None], doc("The time from the final dot to the 250 reply.")]
     ack_p99_ms: list[float | None]
-    unanswered: Annotated[list[str], doc("Members that are down or too old. Their last known counts are included.")]
+    unanswered: Annotated[list[str], doc("Members that are down or slow. Their last known counts are included.")]
 
 
 class Charts(Handlers):

@@ -13,7 +13,6 @@ const DELETE_OF_RECIPIENTS = "Only the recipients that match are deleted: a mess
 const DELETE_OF_DOMAIN = "Mail from that domain is deleted for all its recipients. Other mail is deleted only for its recipients in that domain. The sender is not notified. This cannot be undone.";
 const DELETE_NEEDS_UPGRADE = "Until the upgrade is finished, a message for which other recipients wait too is skipped.";
 const MORE_THAN_CONFIRMED = "Stopped: this would now release more messages than were counted. Cancel, and begin again.";
-const HOLD_NEEDS_UPGRADE = "Until the upgrade is finished, a hold does not stop the help desk from releasing quarantined or kept mail.";
 
 const isReleasable = (mail) => mail.state === "held" && mail.held_as !== "notifying";
 const helpdeskMayRelease = (mail) => ["quarantined", "kept"].includes(mail.held_as) && !mail.is_user_disabled && !mail.on_hold;
@@ -152,7 +151,6 @@ function askToChangeMail(name, { ids, count, filter, shown, after }) {
       }
       const answer = await changeMail(name, ids, { filter, progress: (sent) => setText($("change-do"), `Working… ${whole(sent)} of ${whole(ids.length)}`) });
       changed += answer.changed;
-      if (answer.unmarked) return { ok: false, error: `${messageCount(changed)} ${done}. ${HOLD_NEEDS_UPGRADE}` };
       if (answer.skipped?.shared) return { ok: false, error: `${messageCount(changed)} ${done}, ${whole(answer.skipped.shared)} skipped. ${DELETE_NEEDS_UPGRADE}` };
       return answer.ok || !changed ? answer : { ...answer, error: `${messageCount(changed)} ${done} so far. ${errorOf(answer)}` };
     },
@@ -161,14 +159,13 @@ function askToChangeMail(name, { ids, count, filter, shown, after }) {
 }
 // Sends the change in as many requests as it needs, and adds up their answers. It stops at the first that fails.
 async function changeMail(name, ids, { filter, isDryRun = false, progress = () => null }) {
-  const sum = { ok: true, changed: 0, matched: 0, unmarked: 0, skipped: {} };
+  const sum = { ok: true, changed: 0, matched: 0, skipped: {} };
   const listedWith = filter && Object.fromEntries(Object.entries(filter).map(([field, value]) => [field, ["since", "until"].includes(field) ? Number(value) : value]));
   for (let at = 0; at < ids.length; at += IDS_AT_ONCE) {
     if (at) progress(at);
     const answer = await talk(`/v1/queue/${name}`, { ids: ids.slice(at, at + IDS_AT_ONCE), listed_with: listedWith, dry_run: isDryRun });
     if (!answer.ok) return { ...answer, changed: sum.changed };
     sum.changed += answer.changed;
-    sum.unmarked += answer.unmarked ?? 0;
     sum.matched += answer.matched ?? 0;
     for (const [why, count] of Object.entries(answer.skipped_as ?? {})) sum.skipped[why] = (sum.skipped[why] ?? 0) + count;
   }

@@ -17,7 +17,7 @@ function reachOf(copies) {
   return copies.reach_s === null ? "none yet" : el("span", {}, `${span(copies.reach_s)} `, el("small", {}, bytes(copies.size_bytes)));
 }
 function drawNodes(view) {
-  const copies = new Map((view.health.mailbox_copies ?? []).map((one) => [one.node_id, one]));  // release 0.6.0 sends none
+  const copies = new Map(view.health.mailbox_copies.map((one) => [one.node_id, one]));
   $("revision-column").hidden = !view.revision;
   $("copies-column").hidden = !copies.size;
   redraw("node-rows", view.nodes.map((node) => {
@@ -48,7 +48,7 @@ function drawRaft({ cluster, nodes, totals }) {
 // ---- destinations ----
 // The judge's table has the ages, the returned mail and the replies of five destinations. The overview's has the state of more.
 function drawDestinations({ destinations, health, queue }) {
-  const byName = new Map((health.destinations ?? []).map((one) => [one.name, one]));  // release 0.6.0 sends none
+  const byName = new Map(health.destinations.map((one) => [one.name, one]));
   for (const one of destinations) if (one.waiting || one.down || one.suspended || byName.has(one.name)) byName.set(one.name, { ...byName.get(one.name), ...one });
   const isStopped = (one) => Boolean(one.down || one.suspended), shown = [...byName.values()].sort((one, other) => isStopped(other) - isStopped(one));
   const states = [waitingIn(queue) > 0 && "waiting", shown.some((one) => one.returned) && "returned"].filter(Boolean);

@@ -138,19 +138,10 @@ async function askNode() {
   live(false, NO_ANSWER);
   return RETRY_MS;
 }
-// Takes each event as it arrives: a node that has gone back to release 0.6.0 ignores `follow`, and streams.
 async function readEvents(answer) {
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
-  let text = "";
-  for (;;) {
-    const { value, done } = await reader.read();
-    if (done) return;
-    const blocks = (text + value).split("\n\n");
-    text = blocks.pop();
-    for (const block of blocks) {
-      const fields = Object.fromEntries(block.split("\n").map((line) => [line.slice(0, line.indexOf(": ")), line.slice(line.indexOf(": ") + 2)]));
-      if (fields.data) received(fields.event, JSON.parse(fields.data), fields.id);
-    }
+  for (const block of (await answer.text()).split("\n\n")) {
+    const fields = Object.fromEntries(block.split("\n").map((line) => [line.slice(0, line.indexOf(": ")), line.slice(line.indexOf(": ") + 2)]));
+    if (fields.data) received(fields.event, JSON.parse(fields.data), fields.id);
   }
 }
 // A tab that is shown again does not wait for the end of its pause.

@@ -20,7 +20,7 @@ function pagedList({ panel, path, kind, findId, disabledBox, nouns, rowsOf }) {
     pageCount = Math.max(1, Math.ceil(total / PEOPLE_IN_PAGE));
     if (answer.ok && page > pageCount) { await turnTo(pageCount); return; }
     if (location.hash.split("?")[0] === `#${panel}`) history.replaceState(null, "", panelUrl(panel, { q: match, ...filter, page: page > 1 ? page : "" }));
-    redraw(`${kind}-rows`, rowsOf({ ...answer, next: total ? null : answer.next }, match));  // release 0.6.0 has no numbered pages
+    redraw(`${kind}-rows`, rowsOf({ ...answer, next: null }, match));  // the pager leads to the other rows
     setText($(`${kind}-count`), total ? `${counted(total, ...nouns)}${match || filter.disabled ? " found" : ""}` : "");
     drawPager(total);
   }

@@ -35,7 +35,7 @@ from smtpraft.policy.rules.lists import ListError, NotListed
 from smtpraft.protocols.mail.mailbox import canonical_address, repaired
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyvalues import KeyConflict
-from smtpraft.spool.recordclient import BatchConflict, LevelTooLow
+from smtpraft.spool.recordclient import BatchConflict
 from smtpraft.spool.selection import MailQuery, login_key
 
 log = logging.getLogger("smtpraft.admin.people")
@@ -733,8 +733,6 @@ def api_errors() -> Iterator[None]:
     """Translate the errors of a change into `ApiError`."""
     try:
         yield
-    except LevelTooLow as error:
-        raise ApiError(503, str(error), "older-release") from None
     except (UnknownUser, UnknownAlias, UnknownGrant, UnknownBan, NotListed) as error:
         raise ApiError(404, str(error), "not-there") from None
     except UserExists as error:

@@ -85,9 +85,6 @@ EXITS: Final = {
         "it cannot listen on one of its addresses", "{log} names the address. Free or correct it, and start the node."
     ),
     "WrongClock": Explanation("its clock is wrong", "Set the clock of {node}, and start it."),
-    "SlowDisk": Explanation(  # only up to release 0.4.0
-        "its disk is too slow", "Give {node} a faster disk, or raise `cluster.election_timeout_ms` on all nodes."
-    ),
     "WorkersFailed": Explanation("its SMTP workers do not start", "{log} says why. Repair that, and start it."),
     "ConfigError": Explanation(
         "a setting or a file that it needs is wrong", "Run `smtpraft config check` on {node}. Correct it, and start it."

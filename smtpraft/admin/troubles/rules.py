@@ -122,7 +122,6 @@ _STALLS: Final[Mapping[str, tuple[str, str]]] = {
         "Check the MTU and the speed of the network between the nodes: `smtpraft check setup` tests each link.",
     ),
     Cause.CPU: ("gets too little processor time", _MORE_CPU),
-    Cause.STARVED: ("gets too little processor time", _MORE_CPU),
 }
 """The state and the remedy, by the cause in `NodeStatus.stalled`."""
 _CAUSED_BY_LAG: Final = frozenset({"progress", "session", "settings", "document"})

@@ -1,6 +1,6 @@
 """What to do about a relay or mail store that has not answered, if the server itself may be well. No I/O.
 
-The advice follows from the words of `ServerOutage.reason`, which deliveries, lookups and older releases all give.
+The advice follows from the words of `ServerOutage.reason`, which both deliveries and lookups give.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ def backup(client: ApiClient, arguments: Namespace) -> int:
     if not arguments.stale:
         if problem := _report(slow_client, "record", {"size_bytes": size_bytes}):
             print(f"smtpraft: the backup is good, but `status` will not show it: {printable(problem)}", file=sys.stderr)
-        _report(slow_client, "run", run | {"room_for": room_for})  # an older node does not know this route
+        _report(slow_client, "run", run | {"room_for": room_for})
     if arguments.write_out == "json":
         print_json(facts(str(target), info) | {"file_bytes": size_bytes})
     else:
@@ -62,9 +62,7 @@ def _write(client: ApiClient, target: Path | None, arguments: Namespace) -> tupl
             info, size_bytes = _download(client, bundle, sys.stdout.buffer, force=arguments.force)
             sys.stdout.buffer.flush()
             return info, size_bytes, 0
-        was_short = False
-        if room := _room(client):
-            was_short = rotation.make_room(target.parent, room, len(bundle), may_delete=bool(arguments.keep))
+        was_short = rotation.make_room(target.parent, _room(client), len(bundle), may_delete=bool(arguments.keep))
         with new_file(target, rotation.verify) as file:
             info, size_bytes = _download(client, bundle, file, force=arguments.force)
         kept = rotation.prune(target, arguments.keep) if arguments.keep else 0
@@ -128,12 +126,8 @@ def _bundle(client: ApiClient, *, is_stale: bool) -> bytes:
     return base64.b64decode(answer.result()["bundle"])
 
 
-def _room(client: ApiClient) -> RoomFacts | None:
-    """Return None if the node is of an older release."""
-    answer = client.request("GET", "/v1/backup/room")
-    if answer.status == 404:
-        return None
-    view = answer.result()
+def _room(client: ApiClient) -> RoomFacts:
+    view = client.request("GET", "/v1/backup/room").result()
     return RoomFacts(*(int(view[name]) for name in RoomFacts._fields))
 
 

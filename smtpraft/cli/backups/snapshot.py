@@ -36,7 +36,7 @@ _ALONE: Final = (
 
 
 def fetch_snapshot(client: ApiClient, target: SupportsWrite[bytes], *, force: bool) -> str:
-    """Download a snapshot, as `ApiClient.fetch` does. `force` is named only if set: older releases refuse it."""
+    """Download a snapshot, as `ApiClient.fetch` does."""
     try:
         return client.fetch("/v1/snapshot?force=1" if force else "/v1/snapshot", target)
     except CommandError as error:

@@ -105,7 +105,7 @@ class _LocalApi:
                     continue
                 if result := answer.result_or_empty():
                     return result
-                failures.append(f"{endpoint}: {'it runs an older release' if answer.status == 404 else answer.error()}")
+                failures.append(f"{endpoint}: {answer.error()}")
                 is_down = False
         except CommandError as error:
             failures, is_down = list(error.lines), False

@@ -50,11 +50,10 @@ def list_users(client: ApiClient, arguments: Namespace) -> int:
     rows = []
     for user in found:
         apps = [str(app["label"]) for app in user["app_passwords"]]
-        has = "yes" if user["has_password"] else "no" if user.get("has_account", True) else "-"
+        has = "yes" if user["has_password"] else "no" if user["has_account"] else "-"
         has = "imported" if user.get("is_imported") else has
         has = "disabled" if user.get("is_disabled") else has
-        grants = user.get("grants", [])  # a node of an older release has neither field
-        granted = ", ".join(map(str, grants))
+        granted = ", ".join(map(str, user["grants"]))
         rows.append((user["name"], has, ", ".join(apps) or "-", when(user["created"]), granted or "-"))
     show_rows(arguments.write_out, {"users": found}, ("NAME", "PASSWORD", "APP PASSWORDS", "ADDED", "GRANTS"), rows)
     return status
@@ -75,7 +74,7 @@ def revoke(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _change_grant(client: ApiClient, action: str, arguments: Namespace) -> Result:
-    return change(client, f"/v1/users/{action}", {"name": arguments.name, "address": arguments.address}, "grants")
+    return change(client, f"/v1/users/{action}", {"name": arguments.name, "address": arguments.address})
 
 
 def delete_user(client: ApiClient, arguments: Namespace) -> int:
@@ -90,7 +89,7 @@ def delete_user(client: ApiClient, arguments: Namespace) -> int:
 
 def disable_user(client: ApiClient, arguments: Namespace) -> int:
     """Stop an account's logins and sessions, and hold its waiting mail."""
-    facts = change(client, "/v1/users/disable", {"name": arguments.name}, "`user disable`")
+    facts = change(client, "/v1/users/disable", {"name": arguments.name})
     name, held, silent = facts["name"], facts["held"], facts["unconfirmed"]
     if silent:
         warn([f"no answer from {', '.join(map(str, silent))}: any mail of {name} that is accepted there is held too"])
@@ -102,7 +101,7 @@ def disable_user(client: ApiClient, arguments: Namespace) -> int:
 
 def enable_user(client: ApiClient, arguments: Namespace) -> int:
     """Let a disabled account log in again."""
-    facts = change(client, "/v1/users/enable", {"name": arguments.name}, "`user enable`")
+    facts = change(client, "/v1/users/enable", {"name": arguments.name})
     name = facts["name"]
     text = f"can log in again, also with app passwords. Held mail stays held: smtpraft queue list --user {name}"
     return show(arguments.write_out, facts, f"{name} {text if facts['was_disabled'] else 'was not disabled.'}")
@@ -175,9 +174,9 @@ def delete_ban(client: ApiClient, arguments: Namespace) -> int:
 # ---- helpers ---------------------------------------------------------------------------------------------------------
 
 
-def change(client: ApiClient, path: str, body: Json, feature: str = "") -> Result:
-    """Make a change, and print the node's warnings. `feature` names what an older release lacks, if it may."""
-    facts = result_of(client.request_once("POST", path, body), feature)
+def change(client: ApiClient, path: str, body: Json) -> Result:
+    """Make a change, and print the node's warnings."""
+    facts = result_of(client.request_once("POST", path, body))
     warn(facts.get("warnings"))
     return facts
 
@@ -192,19 +191,14 @@ def listed(client: ApiClient, path: str, kind: str, match: str = "", **more: str
     """Fetch all pages of a listing. Without a majority the result may be stale, and the status is TEMPFAIL."""
     query = more | ({"match": match} if match else {})
     found, status = [], Exit.OK
-    for page, is_stale in client.pages(
-        path, query, kind, lambda answer: result_of(answer, "this command"), page_size=PAGE
-    ):
+    for page, is_stale in client.pages(path, query, kind, result_of, page_size=PAGE):
         found += page[kind]
         status = Exit.TEMPFAIL if is_stale else Exit.OK
     return found, status
 
 
-def result_of(answer: HttpResponse, feature: str = "") -> Result:
-    """Return the JSON of a success, or raise CommandError. For `feature`, see `change`."""
-    if feature and answer.status == 404 and answer.code() != "not-there":  # the route itself is unknown
-        text = f"{answer.endpoint} runs an older release, without {feature}: upgrade all nodes"
-        raise CommandError(Exit.TEMPFAIL, text)
+def result_of(answer: HttpResponse) -> Result:
+    """Return the JSON of a success, or raise CommandError."""
     return answer.result(_STATUSES)
 
 

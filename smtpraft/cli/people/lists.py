@@ -43,9 +43,8 @@ _LOCAL_NAME: Final = re.compile(r"[^.@]*+|localhost\..*|.*\.localdomain|[0-9.]++
 def add(client: ApiClient, arguments: Namespace) -> int:
     """Add entries to a list."""
     name = arguments.name
-    _check_release(client, name)
     body: Json = {"entries": list(arguments.entries), "comment": arguments.comment, "expire_s": arguments.expire}
-    facts = change(client, "/v1/lists/add", {"name": name, **body}, "lists")
+    facts = change(client, "/v1/lists/add", {"name": name, **body})
     text = _size(facts)
     if entries := ", ".join(facts["entries"]):
         until = f" until {when(time.time() + arguments.expire)}" if arguments.expire else ""
@@ -58,9 +57,8 @@ def delete(client: ApiClient, arguments: Namespace) -> int:
     name = arguments.name
     if bool(arguments.entries) == arguments.all:
         raise CommandError(Exit.USAGE, "name either the entries to delete, or --all for the whole list")
-    _check_release(client, name)
     body: Json = {"all": True} if arguments.all else {"entries": list(arguments.entries)}
-    facts = change(client, "/v1/lists/delete", {"name": name, **body}, "lists")
+    facts = change(client, "/v1/lists/delete", {"name": name, **body})
     if not arguments.all:
         text = f"Deleted {', '.join(facts['entries'])}. {_size(facts)}"
     elif name in _EFFECTS:
@@ -77,7 +75,6 @@ def show_list(client: ApiClient, arguments: Namespace) -> int:
         sizes = [(one["name"], f"{one['size']}{'' if one['is_complete'] else ' (incomplete)'}") for one in found]
         show_rows(arguments.write_out, {"lists": found}, ("LIST", "ENTRIES"), sizes)
     else:
-        _check_release(client, arguments.name)
         found, status = listed(client, "/v1/lists/entries", "entries", arguments.text, name=arguments.name)
         rows = [
             (one["entry"], when(one["added"]), when(one["expires"]), one["source"] or "-", one["comment"] or "-")
@@ -96,11 +93,10 @@ def import_entries(client: ApiClient, arguments: Namespace) -> int:
         remedy = "to delete those of its source, add --force" if arguments.replace else "`list add` makes an empty list"
         remedy = "correct the lines above" if left_out else remedy
         raise CommandError(Exit.DATA, f"the input has no entries, so nothing was changed; {remedy}")
-    _check_release(client, arguments.name)
     work = Import(client, arguments, f"list:{arguments.name}", rows, left_out)
     stored = work.stored()
     known: Any = {one["name"]: one for one in listed(client, "/v1/lists", "lists")[0]}.get(arguments.name, {})
-    _check_room(client, arguments, known.get("size", 0), {row.key for row in rows}, set(stored or ()))
+    _check_room(client, arguments, known.get("size", 0), {row.key for row in rows}, set(stored))
     work.run(stored, "own", is_new=not known.get("is_complete"))
     return work.report()
 
@@ -228,16 +224,6 @@ def _check_room(client: ApiClient, arguments: Namespace, size: int, wanted: set[
         after = len((present | wanted) - gone)
     if after > ENTRIES_MAX:
         raise CommandError(Exit.DATA, f"the list would have {after} entries, and {ENTRIES_MAX} fit: use a second list")
-
-
-def _check_release(client: ApiClient, name: str) -> None:
-    """Raise CommandError if the node is too old for `block:from`. It would only say that the name is invalid."""
-    if name != BLOCK_FROM:
-        return
-    answer = client.request("GET", f"/v1/lists/entries?name={name}&limit=1&linearizable=0")
-    if answer.status == 400:
-        text = f"{answer.endpoint} runs an older release, without the list {name}: upgrade all nodes"
-        raise CommandError(Exit.TEMPFAIL, text)
 
 
 def _size(facts: Json) -> str:

@@ -22,7 +22,7 @@ def new_password(name: str, file: str | None) -> str:
         CommandError: the password is missing or could not be typed in a mail client. The message never quotes it.
     """
     password = given_password(name, file)
-    if looks_like_hash(password):  # checked here too, because a node of an older release would take it
+    if looks_like_hash(password):
         raise CommandError(Exit.DATA, IS_A_HASH)
     return password
 

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from smtpraft.cli.people.commands import PAGE, change, result_of, warn
-from smtpraft.client.api import ApiClient, HttpResponse, Json, Result
+from smtpraft.client.api import ApiClient, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, printable
 from smtpraft.client.textfile import read_text
@@ -79,28 +79,20 @@ class Import:
         self._deleted: list[str] = []
         self._told_at = time.monotonic()
 
-    def stored(self) -> list[str] | None:
-        """Return the names that the source has now; None if a node runs a release that knows no sources."""
-
-        def if_known(answer: HttpResponse) -> Result:
-            return {} if answer.status == 404 else result_of(answer)
-
+    def stored(self) -> list[str]:
+        """Return the names that the source has now."""
         names: list[str] = []
         query = {"table": self._table, "source": self._source}
         for page, is_stale in self._client.pages(
-            "/v1/imports/names", query, "names", if_known, page_size=PAGE, warns=False
+            "/v1/imports/names", query, "names", result_of, page_size=PAGE, warns=False
         ):
-            if not page:
-                return None
             if is_stale:
                 raise CommandError(Exit.TEMPFAIL, "no majority of the nodes answers; nothing was changed")
             names += page["names"]
-        return names if page["is_supported"] else None
+        return names
 
-    def run(self, stored: Sequence[str] | None, overwrite: Overwrite, *, is_new: bool = False) -> None:
+    def run(self, stored: Sequence[str], overwrite: Overwrite, *, is_new: bool = False) -> None:
         """Write the rows. `overwrite` applies without `--replace`. `is_new` is for a list that rules lack so far."""
-        if stored is None:
-            raise CommandError(Exit.TEMPFAIL, "lists and sources need this release on all nodes: upgrade the others")
         if self._arguments.replace:
             self._replace(stored, "all" if self._arguments.take_over else "own")
         else:

@@ -134,12 +134,6 @@ def note(text: str) -> None:
 
 
 def _content(answer: HttpResponse) -> Answer:
-    if answer.status == 404 and answer.error() == "not found":
-        raise CommandError(
-            Exit.UNAVAILABLE,
-            f"{answer.endpoint} runs an older release, which has no document",
-            f"upgrade all nodes, and run `smtpraft config adopt`; until then, {manager().edit}",
-        )
     if answer.status == 422:
         raise ChangeRefused(Exit.CONFIG, *answer.error().splitlines(), "nothing was changed")
     if answer.code() == "conflict":

@@ -3,7 +3,7 @@
 The request of the query `limits` is a `RowBatch`. Its answer is the receiver's run. A
 member with a new run has lost its tables, and is sent all rows. A node sends an empty batch to announce its own run.
 
-A member of an older release, or one without a greylist or limits, declines; it is asked again every minute.
+A member without a greylist or limits declines; it is asked again every minute.
 
 A node sends each member up to four updates per second. Users' counters have priority, and may be sent sooner. Sending
 all rows to a restarted node takes up to 11 minutes. A member that has declined for a minute causes a warning.

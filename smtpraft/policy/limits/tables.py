@@ -5,8 +5,7 @@ Rows are stored as they are sent, big endian. Times are cluster time; a row whos
     time row     key 8 bytes | time_ms u64
     count row    key 8 bytes | start of the period, ms u64 | run u32 | taken u32 | returned u32
 
-A count for a limit per day has periods of an hour, and its time is 1 ms after the period's start. To an older release
-it is an ordinary row, with a key that nobody asks for.
+A count for a limit per day has periods of an hour, and its time is 1 ms after the period's start.
 
 A table is one memory map, divided into sets of `WAYS` rows. A key belongs to one set, and a full set drops the row
 that expires first. So a table never grows, never pauses the event loop to resize, and gives the garbage collector

@@ -110,7 +110,7 @@ class Bans:
 
         Raises:
             BanError: `network` is invalid or not banned.
-            LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
+            NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
         text = network.strip()
         try:

@@ -51,7 +51,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class Grants:
     """The grants of all users, by canonical name. Reads come from memory and may be some milliseconds old.
 
-    Changes raise `GrantError`, or what `Records.write` raises: LevelTooLow, NotReplicated, OutcomeUnknown, Stopped.
+    Changes raise `GrantError`, or what `Records.write` raises: NotReplicated, OutcomeUnknown, Stopped.
     """
 
     def __init__(self, records: Records) -> None:

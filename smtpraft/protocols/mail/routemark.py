@@ -19,7 +19,7 @@ Through a proxy that answers EHLO itself, mail circles up to `smtp.max_received_
 in `smtp.relay_networks`. It keeps its `Received:` lines, so the right relay may still return it.
 
 Through a server that queues it, mail circles until a hop limit makes it bounce. If the bounce circles too, it is kept
-when that server refuses it. When a node refuses it, that server drops it. Nodes before 0.6.0 lack XLOOP.
+when that server refuses it. When a node refuses it, that server drops it.
 """
 
 from __future__ import annotations

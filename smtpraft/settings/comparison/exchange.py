@@ -216,7 +216,7 @@ class ProfileExchange:
         try:
             answer = await self._node.ask(peer, STAMPS, self._own_stamps())
         except Declined as error:
-            has_responded = str(error) != NOT_RUNNING  # an older release has nothing to say; a node that stops has
+            has_responded = str(error) != NOT_RUNNING  # only a node that starts or stops will say more later
         except SmtpRaftError as error:
             has_responded = isinstance(error, InvalidAnswer)  # a format that we cannot read must not hold up mail
             log.debug("settings not exchanged peer=%s reason=%r", peer, error)
@@ -269,7 +269,7 @@ class ProfileExchange:
         self.observe(self._node.status())  # the connection may be newer than the last sample
         try:
             await self._learn(theirs.node, theirs.stamps)
-        except (SmtpRaftError, ValueError) as error:  # an error would look like an older release's refusal
+        except (SmtpRaftError, ValueError) as error:  # a refusal would count as a response without a profile
             log.debug("settings not fetched peer=%s reason=%r", theirs.node, error)
         else:
             self._note_asked(theirs.node, True)

@@ -138,7 +138,7 @@ def unpack(data: bytes, digest: str) -> Packed:
 
 
 def _filter(entry: FilterSettings) -> str:
-    """Options that older releases lack appear only if they are set, so that the same entry has the same text there."""
+    """Options appear only if they are set. Members compare this text, so it must not change between releases."""
     options = {"listeners": sorted(entry.listeners), "macros": entry.macros, "macro_lists": entry.macro_lists}
     more = "".join(f" {key}={json.dumps(value, sort_keys=True)}" for key, value in options.items() if value)
     return f"{entry.use} (clients={entry.clients} failure={entry.failure}{more})"

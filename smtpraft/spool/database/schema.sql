@@ -14,7 +14,7 @@ CREATE TABLE meta (
     notes BLOB NOT NULL,            -- the cluster's own, kept for it in the same transaction
     copied_index INTEGER NOT NULL,  -- this node's own: living bodies in entries up to here are in `bodies`
     syncs INTEGER NOT NULL,         -- this node's own: how often everything was synced
-    sum INTEGER,                    -- see sums.py: here, and in every table that has one; since format 3
+    sum INTEGER,                    -- see sums.py: here, and in every table that has one
     copied_sum INTEGER
 ) STRICT;
 
@@ -105,7 +105,7 @@ CREATE TABLE history (              -- a ring: the last 10,000 messages that lef
     recipients TEXT NOT NULL        -- JSON; at most 20, those that failed first
 ) STRICT;
 
-CREATE TABLE keys (                 -- the key-value map; since format 2, see _UPGRADES in store.py
+CREATE TABLE keys (                 -- the key-value map
     key TEXT PRIMARY KEY,
     value BLOB NOT NULL,
     revision INTEGER NOT NULL,      -- index of the entry that wrote it

@@ -36,6 +36,7 @@ from smtpraft.types import NodeId
 
 APPLICATION_ID: Final = 0x736D7471  # "smtq"
 FORMAT: Final = 5
+FORMAT_MIN: Final = 3  # of the first release
 # older versions can corrupt a WAL database that has two connections and a checkpoint
 SQLITE_VERSION_MIN: Final = 3_051_003
 WAL_KEPT_BYTES: Final = 32 * 1024 * 1024
@@ -47,17 +48,7 @@ ZEROING_LEAVES_BYTES: Final = 256 * 1024 * 1024  # of free space; by default, a 
 
 HISTORY_MESSAGES: Final = 10_000
 
-_UPGRADES: Final = {  # the SQL that upgrades a format to the next when the file is opened; see also `upgrade`
-    1: "CREATE TABLE keys (key TEXT PRIMARY KEY, value BLOB NOT NULL, revision INTEGER NOT NULL) STRICT;"
-    " PRAGMA user_version = 2",
-    2: "ALTER TABLE meta ADD COLUMN sum INTEGER; ALTER TABLE meta ADD COLUMN copied_sum INTEGER;"
-    " ALTER TABLE messages ADD COLUMN sum INTEGER; ALTER TABLE recipients ADD COLUMN sum INTEGER;"
-    " ALTER TABLE bodies ADD COLUMN sum INTEGER; ALTER TABLE keys ADD COLUMN sum INTEGER;"
-    " PRAGMA user_version = 3",
-}
-
-# This table needs no new format: an older release ignores it, and rows are written only at level 2, when no older
-# release is left in the cluster.
+# Format 3 creates this table with its first row.
 EXTRAS_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS extras (message INTEGER PRIMARY KEY, content BLOB NOT NULL, sum INTEGER) STRICT"
 )
@@ -181,11 +172,8 @@ class Store:
             if self._pragma("application_id") == 0:
                 with self.transaction():
                     self._cursor.execute(_SCHEMA.read_text("utf-8"))
-            while (version := self._pragma("user_version")) in _UPGRADES:
-                with self.transaction():
-                    self._cursor.execute(_UPGRADES[version])
             meta = self.meta()
-            self.format = version
+            self.format = format_of(self._cursor)
             if self.has_total:
                 keep_total(self._cursor)
         except DAMAGE as error:
@@ -376,7 +364,7 @@ class Store:
         rows = []
         for message in messages:
             extras = [message.dsn, message.forwarded, message.custody, message.provenance]
-            while len(extras) > 2 and extras[-1] is None:  # older releases must write the same bytes
+            while len(extras) > 2 and extras[-1] is None:  # every release must write the same bytes
                 extras.pop()
             columns = (message.number, msgspec.msgpack.encode(extras))
             rows.append((*columns, row_sum(columns)))
@@ -609,7 +597,7 @@ def check_header(cursor: apsw.Cursor) -> None:
     application, version = cursor.execute("PRAGMA application_id").get, cursor.execute("PRAGMA user_version").get
     if application != APPLICATION_ID:
         raise CorruptRow(f"the header has application id {application:#x}")
-    if not 1 <= version <= FORMAT:
+    if not FORMAT_MIN <= version <= FORMAT:
         raise CorruptRow(f"format {version} does not exist")
 
 

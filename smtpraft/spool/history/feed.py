@@ -193,5 +193,5 @@ def _unanswered(nodes: set[NodeId]) -> NotReplicated:
     names = ", ".join(sorted(nodes, key=node_order))
     return NotReplicated(
         f"no answer from {names}, which may have records that the other nodes lack. "
-        "Try again; start or upgrade a node that is down or runs an older release, or remove it if it is lost"
+        "Try again; start a node that is down, or remove it if it is lost"
     )

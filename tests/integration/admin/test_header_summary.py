@@ -15,7 +15,6 @@ from smtpraft.cli.sendmail import queue as sendmail_queue
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import RuleSettings
-from smtpraft.features import Feature
 from smtpraft.node.daemon import Daemon
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, daemon, endpoint
@@ -96,16 +95,6 @@ async def test_mail_is_found_and_listed_by_its_author_and_its_key(tmp_path: Path
         await send(node, INVOICE.replace(b"0042", b"0043"))
         node.history.keeper.close()
         assert summary((await get("/v1/queue?details=1"))["messages"][1]) == SHOWN | {"key": None}
-
-
-@pytest.mark.slow
-async def test_a_search_by_key_is_refused_below_its_level(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Feature, "AUTHORS", LEVEL + 1)
-    async with daemon(tmp_path, rules=RULES, record_subjects=True) as (node, session):
-        message = await send(node, INVOICE)
-        assert summary((await ask(session, f"/v1/queue/{message}/trace"))[1]) == dict.fromkeys(SHOWN)
-        status, refusal = await ask(session, "/v1/search?key=2026-0042")
-        assert (status, "finish the upgrade" in refusal["error"]) == (409, True)
 
 
 @pytest.mark.slow

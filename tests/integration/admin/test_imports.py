@@ -14,10 +14,8 @@ import pytest
 
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.features import Feature
 from smtpraft.node.daemon import Daemon
 from smtpraft.policy.logins.users import decode_account, with_own_hash
-from smtpraft.spool import recordclient
 from smtpraft.spool.records import Space
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import daemon, endpoint
@@ -95,15 +93,7 @@ async def test_a_list_follows_its_file_and_keeps_what_was_added_by_hand(shell: S
     assert sizes == {"allow": 1, "block": 1, "block:from": 0}
 
 
-async def test_block_from_takes_addresses_and_domains_once_all_nodes_know_it(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with monkeypatch.context() as older:
-        older.setattr(shell.node.mail.records, "_level", lambda: Feature.AUTHORS - 1)
-        older.setattr(recordclient, "RISE_S", 0)
-        for line in (f"block --from {ANN}", "list add block:from", "list import block:from FILE"):
-            assert "older release" in await shell.run(line, ANN, Exit.TEMPFAIL)
-        assert not shell.node.mail.records.of(Space.LISTS)
+async def test_block_from_takes_addresses_and_domains(shell: Shell) -> None:
     assert "`smtpraft block 192.0.2.1`" in await shell.run("block --from 192.0.2.1", status=Exit.USAGE)
     imported = await shell.run("list import block:from FILE", f"{ANN}\n192.0.2.1\n", Exit.DATA)
     assert (imported["added"], len(imported["left_out"])) == ([ANN], 1)
@@ -143,14 +133,3 @@ async def test_an_account_changes_only_when_its_hash_does(shell: Shell) -> None:
     ann = decode_account(stored[ANN])
     assert (ann.password, ann.imported and ann.imported.text, len(ann.apps)) == (None, ssha(b"second"), 1)
     assert not records.of(Space.GRANTS)
-
-
-async def test_beside_an_older_release_only_plain_imports_work(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shell.node.mail.records, "_level", lambda: Feature.RECORD_BATCHES - 1)
-    monkeypatch.setattr(recordclient, "RISE_S", 0)
-    for line in ("alias import FILE --replace", "list import a FILE", "block example.net"):
-        assert "upgrade" in await shell.run(line, f"{ANN} {BOB}" if "alias" in line else ANN, Exit.TEMPFAIL)
-    assert (await shell.run("alias import FILE", f"{ANN} {BOB}"))["aliases"] == {ANN: [BOB]}
-    assert shell.node.mail.records.of(Space.ALIASES)[ANN][0] == 0x92, "an array of two fields: no source"
-    for effect in ("users", "existing"):
-        assert (await shell.run("user import FILE", f"{BOB}:{ssha(b'x')}"))[effect] == [BOB]

@@ -14,7 +14,6 @@ import pytest
 
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.spool import recordclient
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, daemon
 from tests.rig.cluster.nodes import Stage
@@ -121,19 +120,6 @@ async def test_only_operators_see_users_and_nobody_sees_a_secret(
         }
         assert [app.keys() for app in user["app_passwords"]] == [{"label", "created"}]
         assert node.mail.accounts.logins.users.list()[0].name == ANN
-
-
-async def test_an_older_release_in_the_cluster_is_named_before_anything_is_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(recordclient, "RISE_S", 0.1)
-    async with daemon(tmp_path) as (node, session):
-        monkeypatch.setattr(node.mail.records, "_level", lambda: 1)
-        status, facts = await ask(session, "/v1/users/add", {"name": ANN, "password": PASSWORD})
-        assert (status, facts["code"]) == (503, "older-release")
-        address = f"127.0.0.1:{node.admin.address[1]}"
-        status, _, errors = await typed(capsys, "alias", "add", "sales@example.org", ANN, "--endpoints", address)
-        assert (status, "older release" in errors) == (Exit.TEMPFAIL, True)
 
 
 async def test_users_cannot_be_added_when_dovecot_has_the_accounts(tmp_path: Path) -> None:

@@ -19,7 +19,6 @@ from smtpraft.admin.queue import QueueChangeRequest, QueueChangeView
 from smtpraft.admin.tracing.search import FilterView
 from smtpraft.client.api import SUDO_USER_HEADER
 from smtpraft.errors import NotReplicated, OutcomeUnknown
-from smtpraft.features import Feature
 from smtpraft.spool import records
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
@@ -164,13 +163,6 @@ async def test_without_the_record_a_named_token_is_refused_and_others_go_on(
         assert (await it.ask("/v1/aliases/put", ALIAS))[0] == 200
         assert (await ask(it.socket, "/v1/aliases/put", ALIAS))[0] == 200
         assert (await it.changes())[1:] == [(SHARED, SET), (LOCAL, SET)]
-
-
-async def test_below_its_level_the_record_is_only_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with site(tmp_path) as it:
-        monkeypatch.setattr(it.node.mail.records, "_level", lambda: Feature.CHANGES - 1)
-        assert (await it.ask("/v1/aliases/put", ALIAS))[0] == 200
-        assert (await it.changes(), dict(it.node.mail.records.of(Space.CHANGES))) == ([(SHARED, SET)], {})
 
 
 @pytest.mark.parametrize(

@@ -28,8 +28,8 @@ from smtpraft.config import (
     SmtpSettings,
 )
 from smtpraft.errors import Stopped
-from smtpraft.features import Feature
 from smtpraft.node.daemon import Daemon
+from smtpraft.smtp import handler
 from smtpraft.spool import client as spool_client
 from smtpraft.spool import queue
 from smtpraft.spool.ends import End
@@ -229,7 +229,8 @@ async def test_released_mail_follows_corrected_aliases_and_reaches_nobody_twice(
 async def test_a_release_follows_only_our_own_expansions_and_goes_where_its_dry_run_says(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, is_older: bool
 ) -> None:
-    monkeypatch.setattr(Feature, "PROVENANCE", LEVEL + is_older)
+    if is_older:  # stored mail may have no provenance
+        monkeypatch.setattr(handler, "_provenance", lambda *_: None)
     async with running(tmp_path) as site:
         await site.post("aliases/put", name="@example.org", targets=["wrong1@far.example"])
         await site.post("aliases/put", name="gone@example.org", targets=["wrong2@far.example"])
@@ -248,7 +249,8 @@ async def test_a_release_follows_only_our_own_expansions_and_goes_where_its_dry_
 async def test_further_corrections_reach_nobody_twice(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, is_older: bool
 ) -> None:
-    monkeypatch.setattr(Feature, "PROVENANCE", LEVEL + is_older)
+    if is_older:  # stored mail may have no provenance
+        monkeypatch.setattr(handler, "_provenance", lambda *_: None)
     async with running(tmp_path) as site:
         await site.post("aliases/put", name=INFO, targets=[ANN, "wrong1@far.example"])
         await site.send("wrong@lan.example", INFO)

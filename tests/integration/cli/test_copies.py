@@ -119,9 +119,6 @@ async def test_each_refusal_says_why_and_leaves_no_file(
     file = tmp_path / "mx1.tar"
     turn_off(exporter, monkeypatch)
     assert "config set delivery.mailbox_copies_s 3d" in await exporter.export(file, status=Exit.FAILED)
-    with monkeypatch.context() as patch:
-        patch.setattr(copies_export.Feature, "MAILBOX_COPIES", LEVEL + 1)
-        assert "copies need level 8" in await exporter.export(file, status=Exit.FAILED)
     (exporter.data / files.FOLDER).touch()
     assert "cannot read the copies" in await exporter.export(file, status=Exit.FAILED)
     assert "Unix socket" in await exporter.export(file, "--endpoints", endpoint(exporter.node), status=Exit.CONFIG)

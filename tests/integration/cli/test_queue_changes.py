@@ -7,7 +7,6 @@ import io
 import json
 import time
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,7 +16,6 @@ import pytest
 from smtpraft.admin import queue as routes
 from smtpraft.cli import queue
 from smtpraft.cli.parser import build_parser
-from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.features import Feature
 from smtpraft.spool import commands
@@ -209,24 +207,6 @@ async def test_ids_and_all_release_any_held_mail(operator: Operator) -> None:
     assert await operator.types("release", held["quarantined"], held["poison"]) == "Released from hold: 2 messages\n"
     operator.spool.accept(VIRUS)
     assert await operator.types("release", "ALL") == "Released from hold: 3 messages\n"
-
-
-async def test_a_node_that_would_skip_nothing_is_not_asked_to_release_a_quarantine(
-    operator: Operator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Up to release 0.2.0, the list of the queue has no `time`."""
-    ask = ApiClient.ask
-
-    def without_time(*arguments: Any) -> HttpResponse:
-        answer = ask(*arguments)
-        return replace(answer, body=answer.body.replace(b'"time"', b'"none"'))
-
-    monkeypatch.setattr(ApiClient, "ask", without_time)
-    held = operator.one_held_for_each_reason()
-    with pytest.raises(CommandError, match="nothing was released"):
-        await operator.types("release", "example.org")
-    assert operator.held() == list(held.values())
-    assert await operator.types("release", "--sender", "<>", "--user", STOLEN.auth) == "Released from hold: 1 message\n"
 
 
 async def test_the_json_list_has_only_recipients_that_still_wait(operator: Operator) -> None:

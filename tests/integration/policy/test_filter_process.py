@@ -16,7 +16,6 @@ import msgspec
 import pytest
 
 from smtpraft.config import FilterSettings
-from smtpraft.features import Feature
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.smtp.external import process
 from smtpraft.spool.history.refusals import RefusedMail
@@ -140,7 +139,6 @@ async def test_an_added_recipient_is_a_hidden_copy_unless_it_replaces_one_or_ask
     }
     async with ScriptedMilter({"E": [changes + say("a") for changes in cases]}).listening() as address:
         server = await start(milters=[FilterSettings(f"127.0.0.1:{address[1]}")], people=people, relay_networks=[])
-        object.__setattr__(server.smtp.host.services, "level", lambda: Feature.NOTICES)
         client = await greeted(server)
         for expected in cases.values():
             assert (await send(client, to=ANN.encode())).startswith(b"250 ")
@@ -150,15 +148,13 @@ async def test_an_added_recipient_is_a_hidden_copy_unless_it_replaces_one_or_ask
     assert re.findall(r"hidden copy not made trace=\S+ recipient='(.*?)'", caplog.text) == ["x@@y", "typo@mx.test"]
 
 
-async def test_a_milter_is_told_the_session_and_its_quarantine_waits_for_the_level(start: StartServer) -> None:
+async def test_a_milter_is_told_the_session_and_may_quarantine(start: StartServer) -> None:
     held = say("i", 0, "X-Virus", "yes") + say("q", "a virus") + say("a")
-    milter = ScriptedMilter({"E": [held, held, say("y", "421 4.7.0 Go away")]})
+    milter = ScriptedMilter({"E": [held, say("y", "421 4.7.0 Go away")]})
     async with milter.listening() as address:
         use = f"inet:127.0.0.1:{address[1]}"
         server = await start(milters=[FilterSettings(use)])
         client = await greeted(server)
-        assert (await send(client)).startswith(b"451 4.7.1 Error: the message cannot be quarantined")
-        object.__setattr__(server.smtp.host.services, "level", lambda: Feature.QUARANTINE)
         assert (
             await client.ask(b"EHLO other.example", b"MAIL FROM:<a@b>", b"RCPT TO:<c@d>", b"DATA", b"A: 1\r\n.") == 250
         )

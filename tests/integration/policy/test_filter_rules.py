@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from smtpraft.config import Config, FilterSettings, RuleSettings, SmtpSettings
-from smtpraft.features import Feature
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.settings.advice import advise
 from tests.integration.smtp.sockets.server import Client, ServerRig
@@ -23,7 +22,6 @@ from tests.rig.servers.milter import ScriptedMilter, say
 @contextlib.asynccontextmanager
 async def running(**settings: Any) -> AsyncIterator[ServerRig]:
     server = ServerRig(**settings)
-    object.__setattr__(server.smtp.host.services, "level", lambda: Feature.SERVICE)
     await server.smtp.start()
     try:
         yield server

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -12,12 +11,10 @@ from typing import Any
 import pytest
 
 from smtpraft.config import Config, FilterSettings, SmtpSettings
-from smtpraft.features import Feature
 from smtpraft.policy.filters.catalog import catalog_of
 from smtpraft.policy.filters.interface import ClientFacts, FilteredMail
 from smtpraft.protocols.mail import header
 from smtpraft.settings.validation import find_problems
-from smtpraft.smtp.server import SmtpServer
 from tests.integration.smtp.sockets.server import Client, ServerRig
 from tests.rig.dkim import key_of, message_of, policy
 from tests.rig.servers.dns_table import Zone, serving
@@ -28,10 +25,9 @@ STRANGERS: dict[str, Any] = {"relay_networks": [], "local_domains": ["example.or
 
 
 @contextlib.asynccontextmanager
-async def session(zone: Zone, level: int = 1, **settings: Any) -> AsyncIterator[tuple[ServerRig, Client]]:
+async def session(zone: Zone, **settings: Any) -> AsyncIterator[tuple[ServerRig, Client]]:
     async with serving(zone) as nameserver:
         server = ServerRig(nameservers=(nameserver,), **settings)
-        server.smtp = SmtpServer(server.settings, dataclasses.replace(server.smtp.host.services, level=lambda: level))
         await server.smtp.start()
         try:
             client = await server.connect()
@@ -50,7 +46,7 @@ async def test_the_results_stand_above_our_received_line_and_reach_a_handler(cap
     spf = {"shop.example": {"TXT": ["v=spf1 ip4:192.0.2.1 -all"]}}
     zone = Zone({**spf, **key_of("shop.example"), **policy("shop.example", "p=reject"), **policy("lax.test", "p=none")})
     settings = {"sender_checks": True, "blocklists": ["bl.example"], "handlers": [BY_DMARC], **STRANGERS}
-    async with session(zone, Feature.VERDICTS, **settings) as (server, client):
+    async with session(zone, **settings) as (server, client):
         signed = message_of("news@shop.example", "shop.example")
         assert (await send(client, signed)).startswith(b"250 ")
         results, received = list(header.leading_fields(server.accepted[0][1]))[:2]
@@ -87,9 +83,8 @@ async def test_a_listed_stranger_reaches_only_postmaster_and_abuse() -> None:
 
 async def test_a_stranger_whose_senders_domain_does_not_exist_is_refused_at_rcpt() -> None:
     zone = Zone({"shop.example": {"MX": ["mx.shop.example"]}})
-    async with session(zone, 3, sender_domain_check=True, sender_checks=True, **STRANGERS) as (server, client):
+    async with session(zone, sender_domain_check=True, sender_checks=True, **STRANGERS) as (server, client):
         assert (await send(client, message_of())).startswith(b"250 ")
-        assert server.accepted[0][0].sender_results == "", "an older member could not read them"
         await client.say(b"MAIL FROM:<a@gone.example>\r\nRCPT TO:<ann@example.org>\r\n")
         assert [(await client.hear())[:9] for _ in range(2)] == [b"250 2.1.0", b"550 5.1.8"]
 

@@ -213,8 +213,7 @@ def test_every_kind_of_fatal_error_has_its_remedy_and_its_row() -> None:
     for handler in ast.walk(caught):
         if isinstance(handler, ast.ExceptHandler):
             kinds |= set(re.findall(r"\w+", ast.unparse(handler.type)))  # type: ignore[arg-type]
-    older = {"SlowDisk"}  # a member of an earlier release may report it
-    assert kinds | {"Exception"} | older == set(EXITS), "see `EXITS` in admin/troubles/absence.py"
+    assert kinds | {"Exception"} == set(EXITS), "see `EXITS` in admin/troubles/absence.py"
     assert set(EXITS) - set(signs()) == set(), "add a row to docs/signs.md"
 
 

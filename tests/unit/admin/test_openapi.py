@@ -1,4 +1,4 @@
-"""The generated API description is valid OpenAPI, and has everything that earlier releases described."""
+"""The generated API description is valid OpenAPI, and has everything that the previous release described."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from openapi_spec_validator import OpenAPIV31SpecValidator, validate
 from smtpraft.admin.openapi import all_handlers, describe
 
 DATA: Final = Path(__file__).parents[2] / "data"
+REMOVED: Final = {">unmarked"}
+"""Each has a step under "What you must do" in the changelog."""
 
 
 @cache
@@ -32,24 +34,14 @@ def test_every_operation_has_a_summary_of_one_line() -> None:
             assert len(operation["summary"].splitlines()) == 1, path
 
 
-@pytest.mark.parametrize(
-    ("release", "count"),
-    [
-        ("d13857e", 54),
-        ("69cfb317", 65),
-        ("6f1245e8", 105),
-        ("2ee4c895", 112),
-        ("730a73f6", 114),
-        ("fff210f0", 119),
-        ("89b5287c", 121),
-    ],
-)
-def test_released_operations_keep_their_ids_codes_parameters_and_fields(release: str, count: int) -> None:
+def test_released_operations_keep_their_ids_codes_parameters_and_fields() -> None:
     now = outline(description())
-    text = (DATA / f"api-{release}.txt").read_text()
+    text = (DATA / "api-previous.txt").read_text()
     lines = [line.split() for line in text.splitlines() if not line.startswith("#")]
-    assert len(lines) == count
-    missing = {(method, path): set(words) - set(now.get((method, path), ())) for method, path, *words in lines}
+    assert len(lines) == 121
+    missing = {
+        (method, path): set(words) - REMOVED - set(now.get((method, path), ())) for method, path, *words in lines
+    }
     assert {operation: words for operation, words in missing.items() if words} == {}
 
 
@@ -71,7 +63,7 @@ def test_only_these_reads_are_public_or_need_an_operator() -> None:
 
 
 def outline(document: dict[str, Any]) -> dict[tuple[str, str], list[str]]:
-    """Return each operation as a list of words, in the notation of the files `api-*.txt`."""
+    """Return each operation as a list of words, in the notation of `api-previous.txt`."""
     found = {}
     for path, methods in document["paths"].items():
         for method, operation in methods.items():

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import msgspec
-import pytest
 
 from smtpraft.admin.events.rates import SLOTS, Slot
-from smtpraft.admin.overview import DESTINATIONS_MAX, FACTS, RECENT_SLOTS, TEXT_MAX, NodeReport
+from smtpraft.admin.overview import DESTINATIONS_MAX, FACTS, TEXT_MAX, NodeReport
 from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from tests.rig.parts.queries import QueryMember, QueryNetwork, always
 
@@ -24,8 +23,8 @@ def busy_report(name: str) -> NodeReport:
     )
 
 
-async def as_received(report: NodeReport, level: int) -> NodeReport:
-    network = QueryNetwork(level)
+async def as_received(report: NodeReport) -> NodeReport:
+    network = QueryNetwork()
     asking, asked = QueryMember(network, "a"), QueryMember(network, "b")
     asked.serve(FACTS, always(report))
     return await asking.ask(asked.id, FACTS, NO_ARGUMENTS)
@@ -33,13 +32,4 @@ async def as_received(report: NodeReport, level: int) -> NodeReport:
 
 async def test_the_longest_report_arrives_whole() -> None:
     report = busy_report("🚧" * TEXT_MAX)
-    assert await as_received(report, level=4) == report
-
-
-@pytest.mark.parametrize(("name", "has_all"), [(".example", True), ("🚧" * TEXT_MAX, False)], ids=["usual", "longest"])
-async def test_an_older_node_gets_the_busiest_destinations_and_the_newest_slots(name: str, has_all: bool) -> None:
-    report = busy_report(name)
-    got = await as_received(report, level=3)
-    assert (len(got.destinations) == DESTINATIONS_MAX) == has_all
-    assert got.destinations[0] == (*report.destinations[0][:3], "🚧" * 25 + "…")
-    assert got.slots[-RECENT_SLOTS:] == report.slots[-RECENT_SLOTS:]
+    assert await as_received(report) == report

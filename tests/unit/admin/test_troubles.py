@@ -124,12 +124,6 @@ def test_a_node_that_is_without_a_leader_for_longer_than_an_election_is_critical
     assert judged(**facts, conditions={"a": NodeCondition(), "b": NodeCondition()}).level == "warning"
 
 
-def test_an_older_member_does_not_vouch_for_the_time_of_the_cluster() -> None:
-    older = msgspec.convert({"hostname": "c.example.org"}, NodeCondition)
-    (trouble,) = judged(conditions=clocks(7200, 7201) | {"c": older}).troubles
-    assert trouble.title == "The cluster's time is 2 hours behind the nodes' clocks"
-
-
 def test_a_clock_that_is_far_off_is_one_trouble() -> None:
     (trouble,) = judged(conditions=clocks(0, -600), clocks={"a": 0, "b": -600}).troubles
     assert trouble.title.endswith("behind the cluster's time")

@@ -50,11 +50,3 @@ def test_block_says_when_the_entry_expires(
     monkeypatch.setattr(time, "time", lambda: 0.0)
     assert main(["block", "@spam.example", "--expire", "7d", "--endpoints", nobody]) == 0
     assert f"is refused until {when(7 * 86_400)}. " in capsys.readouterr().out
-
-
-def test_block_from_says_that_a_node_is_too_old_for_its_list(
-    nobody: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(ApiClient, "ask", lambda *_, **__: HttpResponse("", 400, b'{"error": "no name of a list"}'))
-    assert main(["block", "--from", "@spam.example", "--endpoints", nobody]) == 75
-    assert "runs an older release, without the list block:from" in capsys.readouterr().err

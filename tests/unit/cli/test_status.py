@@ -9,7 +9,7 @@ from smtpraft.client.api import Json
 
 RELEASED = "ENDPOINT NODE VERSION ROLE LEADER TERM LAST COMMIT APPLIED LEASE QUEUE COMPILED ENCRYPTED"
 ASKED: Json = {"node_id": "b", "peers": {"a": {"reachable": True, "encrypted": True}, "c": {"reachable": False}}}
-OTHER = {"id": "a", "state": "up", "version": "0.3.0", "role": "leader", "leader_id": "a", "term": 2, "lease": True}
+OTHER = {"id": "a", "state": "up", "version": "0.7.0", "role": "leader", "leader_id": "a", "term": 2, "lease": True}
 
 
 def lines(*members: dict[str, Any]) -> list[str]:
@@ -22,13 +22,13 @@ def test_the_other_members_follow_the_endpoint_and_the_revision_comes_last() -> 
     assert lines(current, OTHER | {"id": "b", "revision": 6}, {"id": "c", "state": "unreachable"}) == [
         f"{RELEASED} REVISION",
         "here:1 b - - - - - - - - - - yes 6",
-        "- a 0.3.0 leader a 2 - - - 900ms 5 yes - 7",
+        "- a 0.7.0 leader a 2 - - - 900ms 5 yes - 7",
         "- c - unreachable - - - - - - - - - -",
     ]
 
 
-def test_an_older_member_and_a_missing_overview_leave_gaps() -> None:
-    assert lines(OTHER)[::2] == [RELEASED, "- a 0.3.0 leader a 2 - - - - - - -"]
+def test_a_member_without_figures_and_a_missing_overview_leave_gaps() -> None:
+    assert lines(OTHER)[::2] == [RELEASED, "- a 0.7.0 leader a 2 - - - - - - -"]
     assert lines()[2] == "- a - reachable - - - - - - - - -"
 
 
@@ -53,3 +53,8 @@ def test_the_destinations_are_a_table_in_which_a_reply_stays_one_line_of_text() 
 def test_without_destinations_there_is_no_table() -> None:
     for overview in ({}, {"health": {"troubles": []}}, {"health": {"destinations": []}}):
         assert status._destination_lines(overview) == []
+
+
+def test_a_node_whose_overview_fails_is_not_called_healthy() -> None:
+    said = list(_trouble_lines([("here:1", ASKED)], [(ASKED, {})]))
+    assert said == ["smtpraft: the health of b is unknown: it gave no overview. See its log"]

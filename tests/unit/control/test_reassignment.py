@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.control.reassignment import Handover
 from smtpraft.errors import OutcomeUnknown
-from smtpraft.features import Feature
 from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
@@ -92,7 +92,7 @@ class Line(Node):
 async def running(bench: AppliedSpool, line: Line, attempts: list[str]) -> AsyncIterator[Handover]:
     client = SpoolClient(line, bench.machine)
     client.attach(asyncio.get_running_loop())
-    records = Records(line, bench.machine, client, level=lambda: Feature.SERVICE)
+    records = Records(line, bench.machine, client, level=lambda: LEVEL)
     handover = Handover(
         records, client, nodes_up=lambda: (A, B, C), is_delivering=lambda: bool(attempts), on_change=lambda: None
     )

@@ -26,7 +26,7 @@ from smtpraft.spool.database.revisions import DRAFTS_KEPT, REVISIONS_KEPT
 from smtpraft.spool.database.scrub import check_all
 from smtpraft.spool.database.store import CorruptRow
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.recordclient import LevelTooLow, Records
+from smtpraft.spool.recordclient import Records
 from tests.rig.parts.spool import AppliedSpool, B, Single, replay, tables
 
 pytestmark = pytest.mark.virtual_time
@@ -38,13 +38,12 @@ class Cluster(Single):
     def __init__(self, path: Path) -> None:
         super().__init__(AppliedSpool(str(path)))
         self.path = str(path)
-        self.level = LEVEL
         self.unanswered: list[bool] = []
         """For each of the next commands: True if it commits all the same."""
         machine = self.bench.machine
         self.client = SpoolClient(self, machine)
         self.client.attach(asyncio.get_running_loop())
-        self.revisions = Revisions(self, machine.reader, Records(self, machine, self.client, level=lambda: self.level))
+        self.revisions = Revisions(self, machine.reader, Records(self, machine, self.client, level=lambda: LEVEL))
 
     async def replicate(self, command: bytes, **options: Any) -> object:
         if not self.unanswered:
@@ -106,13 +105,6 @@ async def test_without_a_majority_the_outcome_stays_unknown(cluster: Cluster) ->
     cluster.unanswered = [False] * 1000
     with pytest.raises(OutcomeUnknown, match="config history"):
         await cluster.revisions.activate(draft, 0, "", "")
-
-
-async def test_nothing_is_proposed_beside_an_older_release(cluster: Cluster) -> None:
-    cluster.level = 3
-    with pytest.raises(LevelTooLow):
-        await cluster.add("", 0)
-    assert cluster.bench.journal.items == []
 
 
 async def test_the_log_and_a_snapshot_give_another_node_the_same_revisions(cluster: Cluster, tmp_path: Path) -> None:

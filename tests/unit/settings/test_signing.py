@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from smtpraft.delivery.content.text import MailText
-from smtpraft.features import Feature
+from smtpraft.protocols.dkim import signer
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.runtime.sandbox import InProcess
 from smtpraft.settings import signing
@@ -58,9 +58,15 @@ async def test_our_signatures_are_valid_after_a_conversion(eight_bit: bool) -> N
     assert verdicts(await converted(signed_mail(), eight_bit=eight_bit), ZONE) == [True, True]
 
 
-@pytest.mark.parametrize("level", [Feature.SIGNED_FEEDBACK - 1, Feature.SIGNED_FEEDBACK])
-async def test_mail_with_a_feedback_field_is_signed_again_at_whichever_level_it_was_signed(level: int) -> None:
-    mail = b"".join(signer_of(KEYS, lambda: level).signed(TRACE, [b"Feedback-ID: spring:shop\r\n" + MAIL], 1_000_000))
+@pytest.mark.parametrize("is_covered", [False, True])
+async def test_mail_with_a_feedback_field_is_signed_again_even_if_its_stored_signature_omits_the_field(
+    monkeypatch: pytest.MonkeyPatch, is_covered: bool
+) -> None:
+    names = signer._names
+    with monkeypatch.context() as patch:
+        patch.setattr(signer, "_names", lambda fields, covers_feedback: names(fields, is_covered))
+        mail = b"".join(signer_of(KEYS).signed(TRACE, [b"Feedback-ID: spring:shop\r\n" + MAIL], 1_000_000))
+    assert (b"feedback-id:" in mail.partition(b"Feedback-ID: spring")[0].lower()) == is_covered
     assert verdicts(mail, ZONE) == [True, True]
     assert verdicts(await converted(mail), ZONE) == [True, True]
 

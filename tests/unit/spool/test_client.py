@@ -733,12 +733,11 @@ async def test_a_whole_message_that_claims_parts_is_not_replicated(client: Spool
     assert ops(bench) == []
 
 
-@pytest.mark.parametrize(("level", "version"), [(2, 1), (3, 4)])
-async def test_a_result_names_its_server_only_from_level_3_on(bench: AppliedSpool, level: int, version: int) -> None:
-    client = SpoolClient(Single(bench), bench.machine, level=lambda: level)
+async def test_a_result_names_its_server(bench: AppliedSpool) -> None:
+    client = SpoolClient(Single(bench), bench.machine)
     info = bench.there(bench.accept())
     result = Result(0, 1, RecipientState.DELIVERED, server="mx.example.net", tls="plain")
     assert await client.report([Outcome(info.id, info.epoch, (result,))]) == [True]
     command = bench.journal.read_entry(2)
-    assert (command[1], b"mx.example.net" in command) == (version, level == 3)
+    assert (command[1], b"mx.example.net" in command) == (4, True)
     await client.close()

@@ -213,36 +213,6 @@ def test_the_digest_tells_what_a_command_did(tmp_path: Path) -> None:
     assert digests[0] != digests[1]
 
 
-def test_a_file_of_format_1_is_upgraded(tmp_path: Path) -> None:
-    path = str(tmp_path / "spool.db")
-    bench = AppliedSpool(path)
-    message = bench.accept()
-    bench.machine.close()
-    connection = apsw.Connection(path)
-    for table in ("messages", "recipients", "bodies", "meta"):
-        connection.execute(f"ALTER TABLE {table} DROP COLUMN sum").fetchall()
-    connection.execute("ALTER TABLE meta DROP COLUMN copied_sum").fetchall()
-    connection.execute("DROP TABLE keys; PRAGMA user_version = 1").fetchall()
-    connection.close()
-    fresh = AppliedSpool(str(tmp_path / "fresh.db"))
-    fresh.machine.close()
-    machine = SpoolMachine(path, A)
-    machine.open()
-    journal = bench.journal
-    machine.apply([journal.command(encode_key(KEY_PUT, "k", None, b"v"))], b"")
-    assert machine.reader.key("k") == KeyValue("k", b"v", 2)
-    machine.close()
-    shapes = []
-    for name in ("spool.db", "fresh.db"):
-        connection = apsw.Connection(str(tmp_path / name))
-        names = connection.execute("SELECT name FROM sqlite_schema ORDER BY name").fetchall()
-        columns = connection.execute("SELECT name, type, \"notnull\", pk FROM pragma_table_info('keys')").fetchall()
-        shapes.append((names, columns, connection.execute("PRAGMA user_version").fetchall()))
-        connection.close()
-    assert shapes[0] == shapes[1]
-    assert message in {info.id for info in _queue(path)}
-
-
 def _queue(path: str) -> list[MessageInfo]:
     machine = SpoolMachine(path, A)
     machine.open()

@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.features import Feature
 from smtpraft.spool import commands, quarantine
 from smtpraft.spool.client import SpoolClient, SubmissionCall, encode_message
 from smtpraft.spool.history_journal import EXPIRED, FATES, JournalBatch
@@ -95,8 +94,6 @@ async def test_a_quarantine_expires_at_its_owner_and_no_other_hold_does(bench: A
     bench.journal.stamp += DAY_S * 1000
     young = bench.accept(HELD)
     assert await client.expire_quarantined(2 * DAY_S * 1000) == 0
-    below_level = SpoolClient(Single(bench), bench.machine, level=lambda: Feature.QUARANTINE_ENDS - 1)
-    assert await below_level.expire_quarantined(DAY_S * 1000) == 0
     batches: list[JournalBatch] = []
     bench.machine.on_journal = batches.append
     assert await client.expire_quarantined(DAY_S * 1000) == 1

@@ -9,14 +9,14 @@ from pathlib import Path
 import apsw
 import pytest
 
-from smtpraft.features import Feature
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool import records as table
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.commands import Refusal, encode_record
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.recordclient import LevelTooLow, Records
+from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space, SpaceFull
 from tests.rig.parts.spool import AppliedSpool, B, Single, replay, tables
 
@@ -37,7 +37,7 @@ async def settled(records: Records) -> None:
 
 
 async def test_a_record_is_visible_to_later_readers(client: SpoolClient, bench: AppliedSpool) -> None:
-    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
+    records = Records(Single(bench), bench.machine, client, level=lambda: LEVEL)
     told: list[Space] = []
     records.subscribe(told.append)
     await records.write(Space.SUSPENDED, "mx:example.org", b"spam")
@@ -46,7 +46,7 @@ async def test_a_record_is_visible_to_later_readers(client: SpoolClient, bench: 
     await records.write(Space.POLICIES, "example.net", None)
     await asyncio.sleep(0)
     assert told == [Space.SUSPENDED, Space.POLICIES, Space.POLICIES, Space.POLICIES]
-    later = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
+    later = Records(Single(bench), bench.machine, client, level=lambda: LEVEL)
     later.start()
     await settled(later)
     for each in (records, later):
@@ -54,15 +54,8 @@ async def test_a_record_is_visible_to_later_readers(client: SpoolClient, bench: 
         assert dict(each.of(Space.POLICIES)) == {"example.org": b"enforce"}
 
 
-async def test_nothing_is_written_while_an_older_release_takes_part(client: SpoolClient, bench: AppliedSpool) -> None:
-    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS - 1)
-    with pytest.raises(LevelTooLow):
-        await records.write(Space.SUSPENDED, "mx:example.org", b"")
-    assert not bench.journal.items
-
-
 async def test_one_of_two_concurrent_changes_of_a_record_fails(client: SpoolClient, bench: AppliedSpool) -> None:
-    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
+    records = Records(Single(bench), bench.machine, client, level=lambda: LEVEL)
     await records.write(Space.USERS, "anna", b"1", expected=0)
     with pytest.raises(KeyConflict):
         await records.write(Space.USERS, "anna", b"another anna", expected=0)
@@ -83,7 +76,7 @@ async def test_one_of_two_concurrent_changes_of_a_record_fails(client: SpoolClie
 
 async def test_catching_up_waits_for_a_running_read(client: SpoolClient, bench: AppliedSpool) -> None:
     bench.do(encode_record(Space.USERS, "anna", b"1"))
-    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
+    records = Records(Single(bench), bench.machine, client, level=lambda: LEVEL)
     records.start()
     await records.catch_up()
     assert dict(records.of(Space.USERS)) == {"anna": b"1"}
@@ -94,7 +87,7 @@ async def test_a_full_space_of_operator_records_refuses_more(
     client: SpoolClient, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(table, "KEPT_RECORDS_MAX", 2)
-    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
+    records = Records(Single(bench), bench.machine, client, level=lambda: LEVEL)
     for space in (Space.USERS, Space.ALIASES, Space.SECRETS):
         await records.write(space, "a", b"")
         await records.write(space, "b", b"")
@@ -143,7 +136,7 @@ def test_a_corrupt_record_is_detected(bench: AppliedSpool) -> None:
 
 async def test_deleting_a_user_deletes_the_grants_in_the_same_entry(client: SpoolClient, bench: AppliedSpool) -> None:
     bench.raise_level()
-    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.GRANTS)
+    records = Records(Single(bench), bench.machine, client, level=lambda: LEVEL)
     for space in (Space.USERS, Space.GRANTS):
         for name in ("ann@example.org", "bob@example.org"):
             await records.write(space, name, b"x")
@@ -160,7 +153,7 @@ async def test_the_largest_policies_are_evicted_from_level_3_on(
     monkeypatch.setattr(table, "POLICIES_BYTES_MAX", 1000)
     if is_raised:
         bench.raise_level()
-    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
+    records = Records(Single(bench), bench.machine, client, level=lambda: LEVEL)
     sizes = {"small": 10, "large": 300, "largest": 400, "new": 500}
     for key, size_bytes in sizes.items():
         await records.write(Space.POLICIES, key, bytes(size_bytes))

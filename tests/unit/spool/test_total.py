@@ -29,7 +29,7 @@ from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import TIME_MAX_MS, BodyPart, DsnRequest, Envelope, RecipientState, Result, number_of
 from tests.rig import long_forms
-from tests.rig.parts.spool import A, AppliedSpool, B, C, Journal, Single, replay, tables
+from tests.rig.parts.spool import A, AppliedSpool, B, C, Journal, Single, replay
 
 PAGE = 4096
 FORMAT_FIELD = slice(60, 64)
@@ -279,39 +279,6 @@ def test_the_format_changes_only_at_its_level(tmp_path: Path) -> None:
         assert run_sql(path, "PRAGMA user_version") == [(version,)]
         bench.machine.verify()
     bench.machine.close()
-
-
-_TO_FORMAT_2 = (
-    "".join(f"ALTER TABLE {table} DROP COLUMN sum;" for table in ("meta", "messages", "recipients", "bodies", "keys"))
-    + "ALTER TABLE meta DROP COLUMN copied_sum; DROP TABLE extras; DROP TABLE records; PRAGMA user_version = 2"
-)
-
-
-@pytest.mark.parametrize(
-    "to_format", [f"{_TO_FORMAT_2}; DROP TABLE keys; PRAGMA user_version = 1", _TO_FORMAT_2], ids="12"
-)
-def test_a_database_without_checksums_gets_the_same_total(tmp_path: Path, to_format: str) -> None:
-    bench = AppliedSpool(str(tmp_path / "new.db"))
-    bench.up(A)
-    for _ in range(600):
-        bench.accept(node=B)
-    bench.down(B, A)
-    bench.do(commands.encode_chunk(1, 0, [b"first"]))
-    bench.do(commands.encode_accept(Envelope("", ("b@example.net",)), [b"x"], upload=1, chunk_count=1, chunk_bytes=5))
-    bench.do(commands.encode_chunk(2, 0, [b"first"]))
-    if to_format == _TO_FORMAT_2:
-        bench.do(commands.encode_key(commands.KEY_PUT, "key", None, b"value"))
-    path = tmp_path / "old.db"
-    with closing(opened(path, bench.journal)) as old:
-        replay(old, bench.journal.items, [1000])
-    run_sql(path, to_format)
-    bench.accept()
-    bench.raise_level()
-    with closing(opened(path, bench.journal)) as old, closing(bench.machine):
-        old.apply(bench.journal.items[-2:], b"")
-        old.verify()
-        assert old.digest_now() == bench.machine.digest_now()
-        assert tables(str(path)) == tables(str(tmp_path / "new.db"))
 
 
 def test_the_upgrade_exposes_older_damage_in_the_digest(life: Life, tmp_path: Path) -> None:

@@ -40,7 +40,6 @@ def check(monkeypatch: pytest.MonkeyPatch, views: list[dict[str, Any]], wait_s: 
         ({"disk": "full"}, {"disk": "full"}, 1, "3 of 3 voters can store; b has a full disk; c has a full disk"),
         ({"disk": "full", "has_quorum": False}, {}, 1, "2 of 3 voters can store; b has a full disk"),
         ({"stalled": "database"}, {}, 1, "3 of 3 voters can store; b is stalled"),
-        ({"not_ready": ["progress"], "has_quorum": False}, {}, 1, "b is stalled"),  # as release 0.4.0 shows it
         (HUNG, DOWN, 2, "no majority can store: 1 of 3 voters; b cannot write to its disk; c is missing"),
         (HUNG, {"disk": "read-only"}, 2, "no majority can store: 1 of 3 voters"),
     ],

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
-
 from smtpraft.config import Config
-from smtpraft.features import Feature
 from smtpraft.policy.logins.conversation import LoginResult, Step
 from smtpraft.policy.logins.failed_logins import A_MINUTE
 from smtpraft.policy.logins.node import NodeLogins
-from smtpraft.spool import recordclient
-from smtpraft.spool.recordclient import LevelTooLow
 from tests.rig.parts.records import Site
 from tests.rig.sasl_client import is_valid, plain, scram
 
@@ -31,14 +26,4 @@ async def test_a_session_from_before_stays_revoked_after_enable(site: Site) -> N
     assert [await node.disabled.enable(ANN), await node.disabled.enable(ANN)] == [True, False]
     assert is_valid(node.logins, await plain(node.logins, ANN, password))
     assert not is_valid(node.logins, before)
-    await node.close()
-
-
-async def test_disabling_waits_until_all_nodes_support_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recordclient, "RISE_S", 0.0)
-    site.level = Feature.DISABLED_LOGINS - 1
-    node = NodeLogins(Config(), site.records, now_ms=site.clock)
-    with pytest.raises(LevelTooLow, match="queue hold --user"):
-        await node.disabled.disable(ANN)
-    assert ANN not in node.disabled
     await node.close()

@@ -17,7 +17,6 @@ from smtpraft.policy.logins.failed_logins import FailedLogins
 from smtpraft.policy.logins.imported import UnusableHash, check_library, looks_like_hash, parse
 from smtpraft.policy.logins.imported_accounts import ImportedAccounts
 from smtpraft.policy.logins.users import UserError, UserExists
-from smtpraft.spool import recordclient
 from smtpraft.spool.records import Space
 from tests.rig.parts.records import Site
 from tests.rig.sasl_client import login, plain, scram
@@ -164,14 +163,7 @@ async def test_decoy_hashes_are_spread_over_the_accounts_and_the_same_on_all_nod
     assert {each.text for each in here if each} == {SSHA, SHA512}
 
 
-async def test_an_import_waits_for_the_level_and_overwrites_nothing(
-    site: Site, logins: ClusterLogins, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(recordclient, "RISE_S", 0)
-    site.level = 2
-    for dry_run in (True, False):
-        with pytest.raises(recordclient.LevelTooLow, match="this release on all nodes"):
-            await site.users.add_imported(ANNA, SSHA, dry_run=dry_run)
+async def test_an_import_overwrites_nothing(site: Site, logins: ClusterLogins) -> None:
     await site.users.add_imported(ANNA, "{PLAIN}short", dry_run=True)
     await site.users.add_imported(ANNA, "{PLAIN}short")
     assert b"short" not in site.records.of(Space.USERS)[ANNA]

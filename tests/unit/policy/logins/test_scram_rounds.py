@@ -109,27 +109,3 @@ async def test_a_login_succeeds_even_if_the_new_keys_cannot_be_stored(site: Site
     await check(site, logins, MANY, PASSWORD)
     await plain(logins, ANNA, PASSWORD)
     await check(site, logins, FEWER, PASSWORD)
-
-
-async def test_a_node_of_level_2_meets_no_field_that_it_would_drop(site: Site, logins: ClusterLogins) -> None:
-    def is_whole_in_the_first_format() -> bool:
-        rewritten = msgspec.msgpack.encode(stored(site))
-        return users.decode_account(rewritten) == users.decode_account(site.records.of(Space.USERS)[ANNA])
-
-    site.level = 2
-    phone, _ = await add_old_account(site, "phone", "printer")
-    await site.users.change_password(ANNA, PASSWORD)
-    await site.users.delete_app_password(ANNA, "printer")
-    tablet = await site.users.add_app_password(ANNA, "tablet")
-    entries = len(site.bench.journal.items)
-    assert (await plain(logins, ANNA, phone)).outcome is LoginResult.WELCOME
-    assert len(site.bench.journal.items) == entries
-    assert is_whole_in_the_first_format()
-    await check(site, logins, MANY, PASSWORD, phone, tablet)
-
-    site.level = 3
-    await plain(logins, ANNA, phone)
-    assert not is_whole_in_the_first_format()
-    await plain(logins, ANNA, tablet)
-    await plain(logins, ANNA, PASSWORD)
-    await check(site, logins, FEWER, PASSWORD, phone, tablet.replace("-", ""))

@@ -6,11 +6,10 @@ import msgspec
 import pytest
 
 from smtpraft.config import Config
-from smtpraft.policy.recipients.aliases import AliasError, Aliases
+from smtpraft.policy.recipients.aliases import AliasError
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.setup.postfix.aliasfile import read_aliases
-from smtpraft.spool import recordclient
-from smtpraft.spool.recordclient import LevelTooLow, Records
+from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
 from .book import BookRig, Store, notified
@@ -122,16 +121,6 @@ async def test_a_session_from_before_a_reload_still_follows_the_alias_domain(rec
     rig = await rig_with(records, Store("smtp"))
     rig.book.reload(Config(smtp=msgspec.structs.replace(rig.config.smtp, local_domains=["example.org"])))
     assert rig.reached("anna@example.com") == (ANNA,)
-
-
-async def test_an_alias_domain_waits_for_level_3(records: Records, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recordclient, "RISE_S", 0)
-    monkeypatch.setattr(records, "_level", lambda: 2)
-    aliases = Aliases(records)
-    await aliases.put("@example.com", [ANNA])
-    with pytest.raises(LevelTooLow, match="alias domains need this release on all nodes"):
-        await aliases.put("@example.com", ["@example.org"])
-    assert aliases.targets("@example.com") == [ANNA]
 
 
 def test_an_alias_domain_is_imported() -> None:

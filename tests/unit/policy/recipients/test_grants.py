@@ -1,4 +1,4 @@
-"""Grants are records: validated, merged under concurrent changes, and held back until level 3."""
+"""Grants are records: validated, and merged under concurrent changes."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import asyncio
 
 import pytest
 
-from smtpraft.features import Feature
 from smtpraft.policy.recipients.grants import GrantError, Grants, UnknownGrant
-from smtpraft.spool.recordclient import LevelTooLow, Records
+from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
 pytestmark = pytest.mark.virtual_time
@@ -42,12 +41,3 @@ async def test_concurrent_grants_all_count(records: Records) -> None:
     grants = Grants(records)
     await asyncio.gather(*(grants.grant(ANN, f"{name}@example.org") for name in "abc"))
     assert grants.of(ANN) == ["a@example.org", "b@example.org", "c@example.org"]
-
-
-async def test_nothing_is_written_while_an_older_release_takes_part(
-    records: Records, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(records, "_level", lambda: Feature.GRANTS - 1)
-    with pytest.raises(LevelTooLow, match="upgrade"):
-        await Grants(records).grant(ANN, "@example.org")
-    assert not records.of(Space.GRANTS)

@@ -8,11 +8,9 @@ import msgspec
 import pytest
 
 from smtpraft.config import Config, SmtpSettings
-from smtpraft.features import Feature
 from smtpraft.policy.recipients.lookup import AddressBook
 from smtpraft.policy.recipients.result import RecipientAnswer, forwarded, routed_via
 from smtpraft.policy.recipients.secret import ClusterKey
-from smtpraft.spool import recordclient
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import Forwarded
@@ -210,9 +208,7 @@ async def test_forwarded_mail_gets_an_srs_sender_and_its_bounces_return(records:
     assert late[0].refusal[:9] == "550 5.1.1"
 
 
-async def test_the_sender_is_not_rewritten_while_an_older_release_is_a_member(
-    records: Records, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_forward_waits_for_the_key_that_rewrites_its_sender(records: Records) -> None:
     """Without a majority there can be no key for now, and the sender is to come again."""
     rig = BookRig(records, Store("lmtp"))
     await rig.alias("shop@example.com", "shop@elsewhere.example")
@@ -224,10 +220,6 @@ async def test_the_sender_is_not_rewritten_while_an_older_release_is_a_member(
 
     records._node.refuse = 1  # type: ignore[attr-defined]
     assert (await found()).refusal[:9] == "451 4.3.0"
-    monkeypatch.setattr(recordclient, "RISE_S", 0.0)
-    with monkeypatch.context() as old:
-        old.setattr(records, "_level", lambda: Feature.RECORDS - 1)
-        assert await found() == RecipientAnswer(addresses=("shop@elsewhere.example",))
     assert (await found()).sender.startswith("SRS0=")
 
 

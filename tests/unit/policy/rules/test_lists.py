@@ -7,14 +7,13 @@ from collections.abc import Sequence
 
 import pytest
 
-from smtpraft.features import Feature
 from smtpraft.policy.rules import lists as module
 from smtpraft.policy.rules.listindex import ListChange, ListIndex, canonical_entry
 from smtpraft.policy.rules.lists import ListError, Lists, NotListed
 from smtpraft.spool import recordclient, records
 from smtpraft.spool.commands import encode_record_batch
 from smtpraft.spool.importing import ImportSource, SourceRow
-from smtpraft.spool.recordclient import BatchConflict, LevelTooLow
+from smtpraft.spool.recordclient import BatchConflict
 from smtpraft.spool.records import Space, SpaceFull
 from smtpraft.spool.types import Changes
 from tests.rig.parts.records import Node, Site, site
@@ -103,9 +102,6 @@ async def test_a_refused_change_changes_nothing(site: Site, monkeypatch: pytest.
     ):
         with pytest.raises(error):
             await change
-    site.level = Feature.RECORD_BATCHES - 1
-    with pytest.raises(LevelTooLow):
-        await lists.add("a", [BOB])
     assert {record.key for record in site.bench.machine.reader.records()} == {"a", f"a {ANN}"}
 
 

@@ -56,7 +56,7 @@ class Network(QueryNetwork):
         self.nodes: dict[NodeId, Comparison] = {}
 
     async def start(self, name: NodeId, profile: Packed | None) -> None:
-        """Without a profile, the node runs an older release."""
+        """Without a profile, the node declines the exchange."""
         member = Member(self, name)
         self.down.add(name)
         if profile is not None:
@@ -109,17 +109,13 @@ async def test_equal_nodes_transfer_no_profile_and_then_stay_silent(network: Net
     assert network.nodes[A].differences == []
 
 
-@pytest.mark.parametrize(("level", "query"), [(3, "settings-page"), (4, "answer-page")])
-async def test_thousands_of_domains_are_known_everywhere_when_publish_returns(
-    network: Network, level: int, query: str
-) -> None:
-    network.level = level
+async def test_thousands_of_domains_are_known_everywhere_when_publish_returns(network: Network) -> None:
     for name in NAMES:
         await network.start(name, serving())
     domains = [f"{hashlib.sha256(bytes(number)).hexdigest()[:20]}.example" for number in range(3000)]
     await network.nodes[A].exchange.publish(serving(*domains))
     assert network.domains(B) == network.domains(C) == set(domains)
-    assert network.queries[query] > 4
+    assert network.queries["answer-page"] > 4
     (difference,) = network.nodes[B].differences
     assert (difference.setting, difference.groups) == ("smtp.local_domains", [[B, C], [A]])
     assert difference.text.endswith("and 2997 more, unlike b, c")
@@ -166,7 +162,7 @@ async def test_a_node_is_sure_of_foreign_domains_only_while_it_has_asked_a_major
     assert not network.nodes[A].member_domains().is_complete
 
 
-async def test_nodes_of_an_older_release_are_unknown_and_do_not_hold_up_the_others(network: Network) -> None:
+async def test_nodes_that_decline_are_unknown_and_do_not_hold_up_the_others(network: Network) -> None:
     await network.start(B, None)
     await network.start(C, None)
     await network.start(A, serving("one.example"))

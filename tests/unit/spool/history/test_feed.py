@@ -127,7 +127,7 @@ async def test_keeping_takes_a_failure_back(cluster: Cluster, op: int) -> None:
 
 
 @pytest.mark.parametrize("lost", ["acceptance", "outcome"])
-@pytest.mark.parametrize("peer", ["has it", "lacks it", "down", "silent", "older"])
+@pytest.mark.parametrize("peer", ["has it", "lacks it", "down", "silent", "declines"])
 async def test_a_missing_record_comes_from_a_peer_or_is_waited_for_or_is_reported(
     cluster: Cluster, lost: str, peer: str
 ) -> None:
@@ -145,12 +145,12 @@ async def test_a_missing_record_comes_from_a_peer_or_is_waited_for_or_is_reporte
         rest = [(message, "failed", None), last] if lost == "acceptance" else [last]
         assert await follow(cluster.a, cluster.b) == [before, GAP, *rest]
     else:
-        if peer == "older":
+        if peer == "declines":
             cluster.b._served.clear()
         else:
             getattr(cluster.network, peer).add(B)
         assert list(map(brief, (await cluster.a.feed.read(0)).events)) == [before]
-        with pytest.raises(NotReplicated, match=r"no answer from b.*older release"):
+        with pytest.raises(NotReplicated, match=r"no answer from b"):
             await cluster.a.feed.read(after)
         assert await follow(cluster.a, after=after + 1) == [last]
 

@@ -14,8 +14,7 @@ from smtpraft.admin.tracing.search import _encode
 from smtpraft.admin.tracing.steps import story_steps
 from smtpraft.spool import commands, selection
 from smtpraft.spool.history import accepted, scanning, story
-from smtpraft.spool.history.keeper import NodeFindings
-from smtpraft.spool.history.search import ONE_SPELLING, FoundMessage, MailSearch
+from smtpraft.spool.history.search import FoundMessage
 from smtpraft.spool.selection import MailQuery, address_key
 from smtpraft.spool.types import (
     DsnRequest,
@@ -297,16 +296,14 @@ async def test_pages_have_each_result_once_and_in_order(
     assert await cluster.a.find(2, state="queued") == [each for each in expected[::-1] if "@" not in each]
 
 
-@pytest.mark.parametrize(("level", "query"), [(3, "history"), (4, "answer-page")])
-async def test_a_long_answer_comes_in_pages(cluster: Cluster, level: int, query: str) -> None:
-    cluster.network.level = level
+async def test_a_long_answer_comes_in_pages(cluster: Cluster) -> None:
     cluster.a.restart(keep_s=0)
     message = cluster.accept(*(f"recipient-{number}@example.net" for number in range(1500)))
     cluster.report(message, "failed", ordinal=1400)
     assert (await steps_of(cluster.a, message))[1][1].startswith("<recipient-1400@example.net>: ")
     assert cluster.b.asked > 4
     assert await cluster.a.find() == [message]
-    assert cluster.network.queries[query] > 4
+    assert cluster.network.queries["answer-page"] > 4
     assert cluster.b.requests._kept.size_bytes == 0
 
 
@@ -365,25 +362,6 @@ async def test_mail_is_found_by_mailbox_login_and_client(cluster: Cluster, relea
     assert await find(client="192.0.2.0/24") == [refused, tagged]
     assert await find(client="192.0.2.0/23") == [refused, null, tagged]
     assert await find(client="10.0.0.0/8") == await find(client="10.0.0.0/8", state="returned") == []
-
-
-async def test_a_node_that_ignores_a_filter_adds_no_results(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    _, quoted, null, _ = send_as_people(cluster)
-    answer = MailSearch._own_findings
-
-    async def as_older_release(search: MailSearch, request: Any) -> NodeFindings:
-        wanted = msgspec.structs.replace(request.scan.wanted, user="", client="")
-        request.scan = msgspec.structs.replace(request.scan, wanted=wanted)
-        return msgspec.structs.replace(await answer(search, request), knows_people=False)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(MailSearch, "_own_findings", as_older_release)
-        cluster.a.restart()
-    cluster.network.level = 3
-    assert await cluster.b.find(user="ann@example.org") == [null, quoted]
-    assert (await cluster.b.page(client="192.0.2.7/32")).unanswered == {A}
-    assert [each.text for each in (await cluster.b.page(sender="ann@example.org")).problems[A]] == [ONE_SPELLING]
-    assert (await cluster.b.page(domain="@example.org")).problems == {}
 
 
 def report_each(cluster: Cluster, message: Any, states: dict[int, str], attempt: int = 1) -> None:

@@ -9,13 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from smtpraft.spool import selection
 from smtpraft.spool.history import accepted, archive, scanning
-from smtpraft.spool.history.keeper import NodeFindings, NodeStories
 from smtpraft.spool.history.scanning import PARENT_LABELS_MAX, terms_of
-from smtpraft.spool.history.search import NO_SUBDOMAINS, NOBODY, FoundMessage, MailSearch
+from smtpraft.spool.history.search import NOBODY, FoundMessage
 from smtpraft.spool.selection import address_key
 from smtpraft.spool.types import DsnRequest, HeaderSummary
 from tests.rig.parts.spool import B
@@ -188,39 +186,6 @@ async def test_the_history_of_release_0_2_0_is_searched_too(cluster: Cluster) ->
     cluster.a.start()
     assert len(found := await cluster.a.find(**within("org"))) == 4
     assert found == await cluster.a.find(domain="@example.org")
-
-
-async def test_a_node_that_ignores_subdomains_is_named_and_still_tells_whole_stories(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    find, tell = MailSearch._own_findings, MailSearch._own_stories
-
-    async def find_exactly(search: MailSearch, request: Any) -> NodeFindings:
-        request.scan = replace(request.scan, wanted=replace(request.scan.wanted, with_subdomains=False))
-        return replace(await find(search, request), knows_subdomains=False)
-
-    async def tell_exactly(search: MailSearch, request: Any) -> NodeStories:
-        request.wanted = request.wanted and replace(request.wanted, with_subdomains=False)
-        return await tell(search, request)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(MailSearch, "_own_findings", find_exactly)
-        patch.setattr(MailSearch, "_own_stories", tell_exactly)
-        cluster.b.restart()
-    cluster.accept("bob@example.net")
-    cluster.a.stop()  # only the older node has the history of the next two messages
-    queued = cluster.accept("a@mail.shop.example")
-    mixed = cluster.accept("a@shop.example", "b@mail.shop.example", "c@example.net")
-    for ordinal, state in enumerate(("delivered", "failed", "delivered")):
-        cluster.report(mixed, state, ordinal=ordinal)
-    cluster.a.start()
-    cluster.accept("bob@example.net")
-    page = await cluster.a.page(**within("shop.example"))
-    assert {node: [each.text for each in page.problems[node]] for node in page.problems} == {B: [NO_SUBDOMAINS]}
-    assert await cluster.a.find(**within("shop.example")) == [mixed, queued]
-    assert await cluster.a.find(**within("shop.example"), state="returned") == [mixed]
-    assert (await cluster.a.page(domain="@shop.example")).problems == {}
-    assert (await cluster.a.page(any_address="a@shop.example")).problems == {}
 
 
 async def test_text_that_is_no_address_does_not_scan_the_queue(
