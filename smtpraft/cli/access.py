@@ -30,10 +30,7 @@ def add_token(client: ApiClient, arguments: Namespace) -> int:
     if arguments.expires is not None and (expires := expiry_of(arguments.expires, time.time())) is not None:
         body["expires"] = expires
     answer = on_socket(client).request_once("POST", "/v1/tokens/add", body)
-    if answer.code() == "unknown-field":
-        text = "no token was made, because this node runs an older release, whose tokens cannot expire: upgrade it"
-        raise CommandError(Exit.TEMPFAIL, f"{answer.endpoint}: {text}")
-    made = answer.result(None if answer.code() == "older-release" else {409: Exit.FAILED})
+    made = answer.result({409: Exit.FAILED})
     show(arguments.write_out, made, made["token"])
     _say(f"this is the token {made['name']}, with the role {made['role']}. Keep it: it is not shown again.")
     if made.get("expires"):
@@ -88,7 +85,7 @@ def _expiry(token: Mapping[str, Any]) -> str:
 def revoke_token(client: ApiClient, arguments: Namespace) -> int:
     """Revoke a token."""
     answer = client.request_once("POST", "/v1/tokens/revoke", {"name": arguments.name})
-    gone = answer.result({404: Exit.NO_SUCH} if answer.error() != "not found" else None)
+    gone = answer.result({404: Exit.NO_SUCH})
     if away := ", ".join(gone["unconfirmed"]):
         _say(f"no answer from {away}: until it is back, the token can read there, but no text of a message")
     return show(arguments.write_out, gone, f"The token {gone['name']} is revoked.")
@@ -100,11 +97,9 @@ def changes(client: ApiClient, arguments: Namespace) -> int:
     pages = client.pages(
         "/v1/changes", query, "events", page_size=CHANGES_PER_REQUEST, limit=arguments.limit, linearizable=False
     )
-    match = (arguments.text or "").lower()  # a node of an older release ignores `match` and `limit`
-    listed = (each for page, _ in pages for each in page["events"])
-    found = [each for each in listed if match in f"{each['text']}\n{_who(each)}".lower()][: arguments.limit]
+    found = [each for page, _ in pages for each in page["events"]]
     if not found:
-        return show(arguments.write_out, {"events": []}, "No change matches" if match else "No change is recorded")
+        return show(arguments.write_out, {"events": []}, "No change matches" if query else "No change is recorded")
     rows = [(_when(each["time"]), _who(each), each["node"], _what(each)) for each in reversed(found)]
     return show_rows(arguments.write_out, {"events": found}, ("TIME", "WHO", "NODE", "WHAT"), rows)
 

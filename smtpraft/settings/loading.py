@@ -38,8 +38,9 @@ from smtpraft.config import (
     parse_listener,
     with_service,
 )
+from smtpraft.control.program_routes import check_level
 from smtpraft.delivery.routes import Routes
-from smtpraft.features import Feature
+from smtpraft.features import Feature, too_early
 from smtpraft.policy.logins.users_setting import parse_users
 from smtpraft.policy.rules.rule import cost_problem, rule_problems
 from smtpraft.protocols.dkim.keys import selector_problem
@@ -61,7 +62,6 @@ JOIN_VARIABLE: Final = "SMTPRAFT_CLUSTER__JOIN"
 _RULE_HEADER: Final = re.compile(r"\s*\[\[\s*(?:smtp\.)?rules\s*]]")
 _HEADER: Final = re.compile(r"\s*+\[\s*+([\w-]++)\s*+]")
 _ARRAY_HEADER: Final = re.compile(r"\s*+\[\[([\w-]++)\.([^]]*+)")
-_LEVEL_TOO_LOW: Final = "a member has the file hold-level, or runs a release that does not know"
 _PROBLEMS_MAX: Final = 200  # each costs a search for a similar name
 
 
@@ -137,7 +137,8 @@ def with_document(
     if replaces is not None and (problem := cost_problem(replaces.smtp.rules, config.smtp.rules)):
         rules = [problem]
     else:
-        rules = [*_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
+        early = _errors_of(check_level, config.delivery.routes, level)
+        rules = [*early, *_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
     located = [_at_value(_with_source(rule, given.sources), name, text) for rule in rules if not given.blames(rule)]
     if problems := given.problems + located:
         raise ConfigError(*map(given.lines.at_rule, problems))
@@ -372,12 +373,14 @@ class _RawDocument(_RawSettings):
             self.problems.append(f"{where}: {name} is each node's own setting: write it in the node's file")
         elif name == "dkim.keys":
             self._reject(name, "the cluster stores the keys apart from the document; use `smtpraft dkim`", where)
-        elif SETTINGS[name].service_level > self._level:
-            self._reject(name, f"{_LEVEL_TOO_LOW} it; finish the upgrade first", where)
         else:
             super()._set(name, given, where)
             if self._level < Feature.TIME_UNITS and name not in self._wrong and (unit := later_time_unit(name, given)):
-                self._reject(name, f"{_LEVEL_TOO_LOW} the unit {unit!r}; write ms, s, min, h, d or w", where)
+                self._reject(
+                    name,
+                    too_early(f"the unit {unit!r}", Feature.TIME_UNITS) + ", or write ms, s, min, h, d or w",
+                    where,
+                )
 
 
 def _character_problem(value: object, *, is_path: bool) -> str:

@@ -16,7 +16,7 @@ LEVELS: Final = {name: level for name, level in vars(Feature).items() if name.is
 OLD: Final = {name for name, level in LEVELS.items() if level <= PREVIOUS}
 
 _USE: Final = re.compile(r"(?<!`)\bFeature\.([A-Z_]+)")
-_COMPARISON: Final = re.compile(r"level(?:\(\)|\.cluster|\.machine)? *[<>]=? *(\d+)")
+_COMPARISON: Final = re.compile(r"\b_?level(?:\(\)|\.cluster|\.machine)? *[<>]=? *(\d+)")
 
 
 def sources() -> dict[str, str]:

@@ -25,7 +25,7 @@ from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.troubles.summary import MailSummaryView, span, summarize
 from smtpraft.admin.views import DifferenceView, choices, doc
 from smtpraft.cluster.base.repairs import REQUESTED
-from smtpraft.cluster.network.stall_frames import Cause, is_stall
+from smtpraft.cluster.network.stall_frames import Cause
 from smtpraft.protocols.mail.oauth_advice import USE_OAUTH, asks_for_oauth
 from smtpraft.protocols.mail.programurl import is_program_url
 from smtpraft.runtime.service_manager import manager
@@ -253,9 +253,7 @@ def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
         if _awaits_snapshot(facts, node):
             continue
         state, remedy = _STALLS.get(cause, (cause, ""))
-        if not is_stall(cause):
-            yield TroubleView("stalled", _WARNING, f"{node} {state}", ["It still takes mail, but slowly."], remedy)
-        elif cause == Cause.LINK and node == facts.leader_id:
+        if cause == Cause.LINK and node == facts.leader_id:
             title = "No mail is accepted: heartbeats pass between the nodes, but appends do not"
             details = [f"{node} leads, and its links to a majority drop large packets or are very slow."]
             yield TroubleView("stalled", _CRITICAL, title, [*details, *_unanswered(facts)], remedy)
@@ -270,7 +268,7 @@ def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 def _is_stalled(facts: ClusterFacts, node: str) -> bool:
     """True if `_stalls` already says why `node` takes no mail."""
-    return is_stall(facts.stalled.get(node)) or facts.stalled.get(facts.leader_id or "") == Cause.LINK
+    return node in facts.stalled or facts.stalled.get(facts.leader_id or "") == Cause.LINK
 
 
 def _hung_voters(facts: ClusterFacts) -> list[str]:

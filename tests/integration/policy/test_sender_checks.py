@@ -83,7 +83,7 @@ async def test_a_listed_stranger_reaches_only_postmaster_and_abuse() -> None:
 
 async def test_a_stranger_whose_senders_domain_does_not_exist_is_refused_at_rcpt() -> None:
     zone = Zone({"shop.example": {"MX": ["mx.shop.example"]}})
-    async with session(zone, sender_domain_check=True, sender_checks=True, **STRANGERS) as (server, client):
+    async with session(zone, sender_domain_check=True, sender_checks=True, **STRANGERS) as (_, client):
         assert (await send(client, message_of())).startswith(b"250 ")
         await client.say(b"MAIL FROM:<a@gone.example>\r\nRCPT TO:<ann@example.org>\r\n")
         assert [(await client.hear())[:9] for _ in range(2)] == [b"250 2.1.0", b"550 5.1.8"]

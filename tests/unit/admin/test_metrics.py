@@ -11,8 +11,8 @@ from smtpraft.admin.troubles.condition import RefusingRoute
 from smtpraft.cluster import NodeStatus
 
 
-@pytest.mark.parametrize(("cause", "firing"), [("cpu", {"cpu", "starved"}), ("disk", {"disk"}), (None, set())])
-def test_an_alert_on_either_name_of_starvation_fires(cause: str | None, firing: set[str]) -> None:
+@pytest.mark.parametrize(("cause", "firing"), [("cpu", {"cpu"}), ("disk", {"disk"}), (None, set())])
+def test_a_stall_has_one_cause(cause: str | None, firing: set[str]) -> None:
     facts = {field.name: 0 for field in fields(NodeStatus)} | dict.fromkeys(("peers", "voters", "nodes_up"), ())
     status = NodeStatus(**facts | {"node_id": "a", "stalled": {"a": cause, "b": "link"}})
     (family,) = (each for each in raft_metrics(status) if each.name == "smtpraft_raft_stalled")

@@ -17,7 +17,7 @@ from smtpraft.cluster.base.level import LEVEL, PREVIOUS
 def readiness_of(now: list[float] | None = None, **facts: Any) -> Readiness:
     status = SimpleNamespace(disk="ok", has_session=True, level=LEVEL, level_waits_for=(), peers=())
     vars(status).update(node_id="b", has_quorum=True, lease_held=True, stalled={})
-    vars(status).update(last_index=5, commit_index=5, proposals_pending=0, proposal_age_s=0.0)
+    vars(status).update(last_index=5, commit_index=5, applied_index=5, proposals_pending=0, proposal_age_s=0.0)
     parts = {name: facts.pop(name) for name in list(facts) if callable(facts[name])}
     vars(status).update(facts)
     node: Any = SimpleNamespace(status=lambda: status)
@@ -62,7 +62,7 @@ def test_a_node_that_hears_its_leader_but_gets_no_lease_is_not_ready() -> None:
     assert readiness.failed() == ()
     now[0] += LEASE_WAIT_S
     assert readiness.failed() == ("progress",)
-    assert readiness_of(stalled={"a": "disk", "b": "starved"}).failed() == ()
+    assert readiness_of(stalled={"a": "disk"}).failed() == ()
 
 
 @pytest.mark.parametrize("waiting", [{"last_index": 9}, {"proposals_pending": 1}])
@@ -88,3 +88,8 @@ def test_changes_are_logged_from_the_first_readiness_on(caplog: pytest.LogCaptur
 def test_a_node_is_ready_only_from_the_previous_releases_level_on() -> None:
     assert readiness_of(level=PREVIOUS - 1).failed() == ("level",)
     assert not readiness_of(level=PREVIOUS, level_waits_for=("b",)).failed()
+
+
+@pytest.mark.parametrize(("applied_index", "failed"), [(0, ("quorum",)), (5, ("quorum", "level"))])
+def test_without_a_majority_the_level_is_blamed_only_for_old_data(applied_index: int, failed: tuple[str, ...]) -> None:
+    assert readiness_of(has_majority=lambda: False, level=1, applied_index=applied_index).failed() == failed

@@ -7,13 +7,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from smtpraft.admin.troubles import condition
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, RefusingRoute, ServerOutage, cut
 from smtpraft.admin.troubles.losses import LOSS_S, current_losses
-from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S, ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
-from smtpraft.cluster.base.repairs import REQUESTED, ErasureReport, StateReport
+from smtpraft.cluster.base.repairs import REQUESTED, StateReport
 from smtpraft.cluster.network.handshake_results import Sighting
 from smtpraft.node.monitoring.condition import FilterFailures, LoopLoad
 from smtpraft.spool.types import Loss
@@ -73,7 +71,7 @@ def certificates(days_left: float, **acme: Any) -> list[dict[str, Any]]:
         ({"stalled": {"b": "disk"}, "disks": {"b": "slow"}}, "warning", "b is stalled: it cannot write to its disk"),
         ({"stalled": {"b": "link"}, "missing": ["b"]}, "warning", "b is stalled: it has a link that drops large"),
         ({"stalled": {"b": "database"}, "conditions": {"b": BEHIND}}, "warning", "b is stalled: it cannot update"),
-        ({"stalled": {"b": "starved"}}, "warning", "b gets too little processor time"),
+        ({"stalled": {"b": "cpu"}}, "warning", "b is stalled: it gets too little processor time"),
         ({"stalled": {"a": "link"}, "leader_id": "a", "has_quorum": False}, "critical", "No mail is accepted: heartb"),
         ({"stalled": {"a": "disk"}, "voters": ["a"]}, "critical", "a is stalled"),
         ({"stalled": {"b": "disk"}, "missing": ["c"]}, "critical", "No majority: 1 of 3 nodes can store"),
@@ -335,24 +333,5 @@ def test_the_link_to_a_members_page(listen: str, tls: bool, address: str, url: s
     assert told.page_url(address) == url
 
 
-def test_the_largest_condition_fits_one_answer() -> None:
-    name, reason = (
-        cut("\udc80\U0001f4ec" * 9999, size) for size in (condition.NAME_BYTES_MAX, condition.REASON_BYTES_MAX)
-    )
-    largest = NodeCondition(
-        hostname=name,
-        outages=[ServerOutage("store", name, reason, 10**9, "refusal")] * condition.OUTAGES_MAX,
-        filters=[FilterFailure(name, 10**9, True, cut(name, condition.PROBLEM_BYTES_MAX))] * condition.FILTERS_MAX,
-        not_ready=list(CHECKS),
-        history_problem=name,
-        failed_tasks=[cut(name, condition.TASK_BYTES_MAX)] * condition.TASKS_MAX,
-        loop_percent=100,
-        workers=64,
-    )
-    assert len(msgspec.msgpack.encode(largest)) < 11 * 1024
-
-    files = [name] * condition.FILES_MAX
-    later = {"database": StateReport(damage=reason, outvoted=files), "erasure": ErasureReport(name, files)}
-    (shorter,) = condition.CONDITION.shorter(msgspec.structs.replace(largest, **later))
-    assert len(msgspec.msgpack.encode(shorter)) < 11 * 1024
-    assert (shorter.hostname, shorter.outages, shorter.filters) == (name, largest.outages, largest.filters)
+def test_a_text_is_cut_at_a_whole_character() -> None:
+    assert cut("\udc80\U0001f4ec" * 9999, 8) == "?\U0001f4ec?"

@@ -56,5 +56,5 @@ def test_without_destinations_there_is_no_table() -> None:
 
 
 def test_a_node_whose_overview_fails_is_not_called_healthy() -> None:
-    said = list(_trouble_lines([("here:1", ASKED)], [(ASKED, {})]))
+    said = list(status._trouble_lines([("here:1", ASKED)], [(ASKED, {})]))
     assert said == ["smtpraft: the health of b is unknown: it gave no overview. See its log"]

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from smtpraft.delivery.content.text import MailText
-from smtpraft.protocols.dkim import signer
+from smtpraft.protocols.dkim import signer as dkim_signer
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.runtime.sandbox import InProcess
 from smtpraft.settings import signing
@@ -62,9 +62,9 @@ async def test_our_signatures_are_valid_after_a_conversion(eight_bit: bool) -> N
 async def test_mail_with_a_feedback_field_is_signed_again_even_if_its_stored_signature_omits_the_field(
     monkeypatch: pytest.MonkeyPatch, is_covered: bool
 ) -> None:
-    names = signer._names
+    names = dkim_signer._names
     with monkeypatch.context() as patch:
-        patch.setattr(signer, "_names", lambda fields, covers_feedback: names(fields, is_covered))
+        patch.setattr(dkim_signer, "_names", lambda fields, covers_feedback: names(fields, is_covered))
         mail = b"".join(signer_of(KEYS).signed(TRACE, [b"Feedback-ID: spring:shop\r\n" + MAIL], 1_000_000))
     assert (b"feedback-id:" in mail.partition(b"Feedback-ID: spring")[0].lower()) == is_covered
     assert verdicts(mail, ZONE) == [True, True]

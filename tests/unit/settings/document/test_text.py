@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import (
-    LATER_KEYS,
     SETTINGS,
     Config,
     ConfigError,
@@ -25,7 +25,7 @@ from smtpraft.settings.loading import load, with_document
 ROUTE = '[[delivery.routes]]\ndomain = "{}"\nto = "{}"\n'
 
 
-def problems(text: str, level: int = Feature.SERVICE) -> tuple[str, ...]:
+def problems(text: str, level: int = LEVEL) -> tuple[str, ...]:
     with pytest.raises(ConfigError) as raised:
         with_document(Config(), text, level=level)
     return raised.value.problems
@@ -66,39 +66,11 @@ def test_a_path_in_a_document_is_not_looked_up(monkeypatch: pytest.MonkeyPatch) 
     assert looked_up == []
 
 
-def test_a_document_may_have_only_what_every_member_knows() -> None:
-    assert "finish the upgrade" in problems("[smtp]\ngreylist_s = 60", Feature.SERVICE - 1)[0]
-
-
 def test_nothing_is_added_to_the_documents_of_a_level() -> None:
     """A member that is down cannot refuse a draft. So what a later release adds must wait for that release's level."""
-    assert sum(setting.service_level == Feature.SERVICE for setting in SETTINGS.values()) == 41
-    tables = {
-        "delivery.routes": RouteSettings,
-        "smtp.milters": FilterSettings,
-        "delivery.limits": LimitSettings,
-        "smtp.rules": RuleSettings,
-    }
-    counts = [len({*table.__struct_fields__} - {*LATER_KEYS.get(name, ())}) for name, table in tables.items()]
-    assert counts == [13, 7, 3, 28]
-
-
-@pytest.mark.parametrize("line", ['send_as = "a@example.org"', 'send_as = ""', 'defer_replies = "Sorry, not today"'])
-def test_a_new_key_of_a_route_waits_for_its_level(line: str) -> None:
-    text = ROUTE.format("*", "smtp://relay") + line
-    assert f"`{line.split()[0]}`; finish the upgrade" in problems(text, Feature.SEND_AS - 1)[0]
-    (route,) = with_document(Config(), text, level=Feature.SEND_AS).delivery.routes
-    assert route.defer_replies in ([], ["Sorry, not today"])
-
-
-@pytest.mark.parametrize(
-    "text", [ROUTE.format("*", "https://app/"), ROUTE.format("*", "HTTP://app"), 'delivery.routes = ["*=http://app"]']
-)
-def test_a_route_to_a_program_waits_for_its_level(text: str) -> None:
-    (problem,) = problems(text, Feature.HTTP_ROUTES - 1)
-    assert problem.startswith("document:")
-    assert "needs level 8, but a member has the file hold-level" in problem
-    assert with_document(Config(), text, level=Feature.HTTP_ROUTES).delivery.routes
+    assert sum(setting.service for setting in SETTINGS.values()) == 43
+    tables = (RouteSettings, FilterSettings, LimitSettings, RuleSettings)
+    assert [len(table.__struct_fields__) for table in tables] == [15, 7, 3, 33]
 
 
 def test_only_what_a_node_sets_and_the_document_contradicts_counts_as_ignored(tmp_path: Path) -> None:
@@ -125,3 +97,12 @@ def test_a_file_cannot_name_a_secret(tmp_path: Path) -> None:
     (tmp_path / "file").write_text(ROUTE.format("*", "smtp://relay") + 'user = "u"\npassword_secret = "relay"')
     with pytest.raises(ConfigError, match="write password_file"):
         load(str(tmp_path / "file"), {})
+
+
+@pytest.mark.parametrize("text", [ROUTE.format("*", "https://app/?key=1"), 'delivery.routes = ["*=http://app/?key=1"]'])
+def test_a_url_with_a_query_waits_for_its_level(text: str) -> None:
+    (problem,) = problems(text, Feature.URL_QUERIES - 1)
+    assert problem.startswith("document:")
+    assert "a URL with a query needs level 9, but a member has the file hold-level" in problem
+    assert with_document(Config(), text, level=Feature.URL_QUERIES).delivery.routes
+    assert with_document(Config(), text.replace("?key=1", ""), level=Feature.URL_QUERIES - 1).delivery.routes
