@@ -66,7 +66,7 @@ async def test_mail_with_a_feedback_field_is_signed_again_even_if_its_stored_sig
     with monkeypatch.context() as patch:
         patch.setattr(dkim_signer, "_names", lambda fields, covers_feedback: names(fields, is_covered))
         mail = b"".join(signer_of(KEYS).signed(TRACE, [b"Feedback-ID: spring:shop\r\n" + MAIL], 1_000_000))
-    assert (b"feedback-id:" in mail.partition(b"Feedback-ID: spring")[0].lower()) == is_covered
+    assert (b"feedback-id" in mail.partition(b"Feedback-ID: spring")[0].lower()) == is_covered
     assert verdicts(mail, ZONE) == [True, True]
     assert verdicts(await converted(mail), ZONE) == [True, True]
 
