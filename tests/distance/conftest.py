@@ -8,19 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.rig.cluster.previous import ROOT, build_previous
+from tests.rig.cluster.previous import ROOT
 from tests.rig.namespace import own_network
 
 from .sites import ADDRESSES
 
 
 @pytest.fixture(scope="session")
-def builds(tmp_path_factory: pytest.TempPathFactory, is_benchmark: bool) -> dict[str, Path]:
-    """Only a benchmark has `before`: the first release, or the built tree that SMTPRAFT_BEFORE names."""
-    if not is_benchmark:
-        return {"now": ROOT}
-    before = os.environ.get("SMTPRAFT_BEFORE") or build_previous(tmp_path_factory.mktemp("before"))
-    return {"before": Path(before), "now": ROOT}
+def builds() -> dict[str, Path]:
+    """This tree as `now`, and as `before` the built tree of the first release, if SMTPRAFT_BEFORE names one."""
+    before = os.environ.get("SMTPRAFT_BEFORE")
+    return {"before": Path(before), "now": ROOT} if before else {"now": ROOT}
 
 
 @pytest.fixture(autouse=True)

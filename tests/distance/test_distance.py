@@ -119,7 +119,7 @@ async def test_a_killed_leader_is_replaced_without_an_election_timeout(
             )
     stage.journal.check_repeats()
     stage.journal.check_sessions()
-    if is_benchmark:
+    if is_benchmark and "before" in builds:
         assert medians_ms["now"] < 0.6 * medians_ms["before"]
     if is_benchmark and round_trip_ms == 80:
         assert medians_ms["now"] <= 10 * round_trip_ms
@@ -216,5 +216,5 @@ async def test_a_snapshot_saturates_the_link(builds, buffers, is_benchmark):
             size, seconds = re.search(r"snapshot sent .* bytes=(\d+) seconds=(\S+)", log_of(leader)).groups()
             rates[name] = int(size) / float(seconds) / 1e6
             print(f"{buffers} buffers, {name}: {int(size) / 1e6:.0f} MB in {seconds} s, {rates[name]:.0f} MB/s")
-    if is_benchmark:
+    if is_benchmark and "before" in builds:
         assert rates["now"] > 1.25 * rates["before"]

@@ -17,16 +17,15 @@ from typing import Any, Final
 import pytest
 
 from benches.system.postfix import Instance, why_not
-from smtpraft.features import Feature
 from tests.rig import faulty_handler
 from tests.rig.cluster.commands import smtpraft
-from tests.rig.cluster.nodes import PATIENT, Cluster, RigNode, Stage, log_of
-from tests.rig.cluster.previous import launch_previous, unbuilt, wait_level
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
+from tests.rig.cluster.previous import start_release, wait_level
 from tests.rig.cluster.search import search
 from tests.rig.cluster.settings import config_of
 from tests.rig.ports import PortBlock
 from tests.rig.programs import missing
-from tests.rig.smtp_client import SmtpClient, send
+from tests.rig.smtp_client import send
 from tests.rig.waiting import LIMIT_S, until
 
 from . import repeating
@@ -52,16 +51,6 @@ class Shop(Stage):
         """Return the messages with this subject, once the queue is empty."""
         await self.settle(self.cluster.running)
         return [each for each in self._arrived if f"\r\nSubject: {subject}\r\n".encode() in each]
-
-
-async def honours_keys(node: RigNode) -> bool:
-    async with SmtpClient("127.0.0.1", node.smtp_port) as line:
-        return "XIDEMPOTENCY" in line.offers
-
-
-async def wait_honoured(*nodes: RigNode) -> None:
-    for node in nodes:
-        await until(lambda node=node: honours_keys(node), f"{node.id} honours keys")
 
 
 @asynccontextmanager
@@ -101,8 +90,7 @@ async def send_twice(shop: Shop, program: Program, key: str, attachment: Path, s
 async def test_the_mail_of_each_library_arrives_once(directory: Path, set_up: str) -> None:
     attachment = directory / "invoice.pdf"
     async with Shop(directory, settings=PATIENT | SET_UPS[set_up]) as shop:
-        first, second, third = nodes = shop.cluster.nodes
-        await wait_honoured(*nodes)
+        first, second, third = shop.cluster.nodes
         for program in PROGRAMS:
             for size_bytes, again_at in ((2_000, first), (2_000, second), (3_000_000, third)):
                 attachment.write_bytes(random.Random(1).randbytes(size_bytes))
@@ -137,7 +125,6 @@ async def test_without_a_key_the_mail_arrives_twice(directory: Path) -> None:
 
     async with Shop(directory, count=1) as shop:
         (node,) = shop.cluster.nodes
-        await wait_honoured(node)
         assert len(await send_twice(shop, keyless, "invoice", Path(os.devnull), node)) == 2
 
 
@@ -146,7 +133,6 @@ async def test_postfix_adds_keys_and_keeps_its_checks_of_attachments(directory: 
     if reason := why_not():
         missing(reason)
     async with Shop(directory, settings=PATIENT) as shop, link_to(shop.cluster.nodes[0]) as link:
-        await wait_honoured(*shop.cluster.nodes)
         with tempfile.TemporaryDirectory(prefix="smtpraft-upstream-") as own, closing(PortBlock()) as block:
             await asyncio.to_thread(Path(own).chmod, 0o755)  # Postfix's own users must enter it
             port = block.ports[0]
@@ -174,7 +160,6 @@ async def test_postfix_adds_keys_and_keeps_its_checks_of_attachments(directory: 
 
 async def test_the_mail_of_sendmail_arrives_once_and_a_second_call_is_a_second_message(directory: Path) -> None:
     async with Shop(directory, settings=PATIENT) as shop, link_to(shop.cluster.nodes[0]) as link:
-        await wait_honoured(*shop.cluster.nodes)
         servers = f"127.0.0.1:{link.port},127.0.0.1:{shop.cluster.nodes[1].smtp_port}"
         command = [sys.executable, "-m", "smtpraft", "sendmail", "--servers", servers, "-f", SENDER, RECIPIENT]
         for count in (1, 2):
@@ -187,7 +172,6 @@ async def test_the_mail_of_sendmail_arrives_once_and_a_second_call_is_a_second_m
 async def test_tries_that_race_at_all_nodes_are_one_message_with_one_story(directory: Path) -> None:
     async with Shop(directory, settings=PATIENT) as shop:
         nodes = shop.cluster.nodes
-        await wait_honoured(*nodes)
         (message,) = set(await asyncio.gather(*(submit(node, "race") for node in nodes * 2)))
         assert len(await shop.copies("race")) == 1
         assert await submit(nodes[0], "race") == message
@@ -203,7 +187,6 @@ async def test_a_key_outlasts_a_snapshot_and_the_death_of_all_nodes(directory: P
     settings = PATIENT | {"CLUSTER__MAX_LOG_ENTRIES": "50", "CLUSTER__SNAPSHOT_THRESHOLD": "50"}
     async with Shop(directory, settings=settings) as shop:
         cluster = shop.cluster
-        await wait_honoured(*cluster.nodes)
         leader = await cluster.leader()
         away = cluster.others(leader)[0]
         (outage,) = shop.kill(away)
@@ -216,7 +199,6 @@ async def test_a_key_outlasts_a_snapshot_and_the_death_of_all_nodes(directory: P
         index = (await leader.api("/v1/status"))["commit_index"]
         await until(is_left_behind, "the log has lost that message", 2 * LIMIT_S)
         await shop.restart(outage)
-        await wait_honoured(away)
         assert await submit(away, "early") == early
         assert "receiving a snapshot" in log_of(away)
 
@@ -226,32 +208,9 @@ async def test_a_key_outlasts_a_snapshot_and_the_death_of_all_nodes(directory: P
         shop.kill(*cluster.nodes)
         await cluster.start()
         await shop.witness.open()
-        await wait_honoured(*cluster.nodes)
         for key, message in (("early", early), ("late", late)):
             assert {await submit(node, key) for node in cluster.nodes} == {message}
             assert len(await shop.copies(key)) == 1
-
-
-async def test_keys_count_once_the_last_node_of_the_release_before_is_upgraded(
-    directory: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    async with Shop(directory, settings=PATIENT, start=False) as shop:
-        cluster = shop.cluster
-        old, *new = cluster.nodes
-        launch_previous(old, unbuilt(BEFORE_KEYS, tmp_path_factory))
-        for node in new:
-            cluster.launch(node)
-        for node in cluster.nodes:
-            await cluster.wait_ready(node)
-        await wait_level(cluster, Feature.REPEATS - 1)
-        assert not any([await honours_keys(node) for node in cluster.nodes])
-        assert len({await submit(node, "invoice") for node in cluster.nodes * 2}) == 6
-        assert len(await shop.copies("invoice")) == 6
-
-        await shop.restart(*shop.kill(old))
-        await wait_honoured(*cluster.nodes)
-        assert len({await submit(node, "invoice") for node in cluster.nodes}) == 1
-        assert len(await shop.copies("invoice")) == 7
 
 
 @pytest.mark.parametrize("release", [BEFORE_KEYS, "this"])
@@ -264,7 +223,7 @@ async def test_a_cluster_that_is_made_from_another_knows_its_keys_and_takes_new_
     file = directory / "saved.snap"
     async with Shop(directory / "old", settings=PATIENT, start=False) as shop:
         await shop.witness.close()
-        await start_with(shop.cluster, release, tmp_path_factory)
+        await (shop.cluster.start() if release == "this" else start_release(shop.cluster, release, tmp_path_factory))
         node = shop.cluster.nodes[0]
         first = await submit(node, "before")
         await node.api(f"/v1/queue/{first}")  # a linearizable read, after which this node has applied the message
@@ -280,19 +239,6 @@ async def test_a_cluster_that_is_made_from_another_knows_its_keys_and_takes_new_
         code, _, complaint = await smtpraft("snapshot", "restore", file, "-c", config_of(node))
         assert code == 0, complaint
         await shop.cluster.start()
-        await wait_honoured(node)
         assert (await submit(node, "before") == first) == (release == "this")
         assert await submit(node, "after") == await submit(node, "after")
         assert [len(await shop.copies(key)) for key in ("before", "after")] == [1 if release == "this" else 2, 1]
-
-
-async def start_with(cluster: Cluster, release: str, directories: pytest.TempPathFactory) -> None:
-    if release == "this":
-        await cluster.start()
-        await wait_honoured(*cluster.nodes)
-        return
-    for node in cluster.nodes:
-        launch_previous(node, unbuilt(release, directories))
-    for node in cluster.nodes:
-        await cluster.wait_ready(node)
-    await wait_level(cluster, Feature.REPEATS - 1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from typing import Any, Final
@@ -11,14 +10,12 @@ import pytest
 
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import PATIENT, Cluster, RigNode, Stage
-from tests.rig.cluster.previous import launch_previous, unbuilt
 from tests.rig.cluster.settings import config_of
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.waiting import until
 
 pytestmark = pytest.mark.nodes
 
-WITHOUT_TABLE: Final = "fff210f0"  # release 0.6.0
 FULL: Final = "452 4.2.2 Over quota"
 ODD: Final = "554 5.7.44 Something new" + ", and more" * 40
 DOMAINS: Final = [f"d{number}.example" for number in range(6)]
@@ -86,35 +83,3 @@ async def test_the_five_largest_destinations_of_all_nodes_are_listed_and_a_flush
         await third.send(to=f"anybody@{DOMAINS[-1]}")
         health = await wait_counts(first, [(2, 5), (2, 0), (1, 0), (1, 0), (1, 0)])
         assert health["destinations"][1]["name"] == closed[DOMAINS[-1]]
-
-
-@pytest.mark.slow
-async def test_an_older_member_adds_its_waiting_mail_and_still_gives_its_own_verdict(
-    directory: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    async with Sink(by_local_part) as server, Stage(directory, settings=PATIENT, start=False) as stage:
-        cluster = stage.cluster
-        old, *new = cluster.nodes
-        use_routes(cluster, {"far.example": server.url})
-        launch_previous(old, unbuilt(WITHOUT_TABLE, tmp_path_factory))
-        for node in new:
-            cluster.launch(node)
-        for node in cluster.nodes:
-            await cluster.wait_ready(node)
-        await old.send(to="full@far.example")
-        (row,) = (await wait_counts(new[0], [(1, 0)]))["destinations"]
-        assert row["oldest_age_s"] is None
-        await new[1].send(to=["full@far.example", "odd@far.example"])
-        await wait_counts(new[0], [(2, 1)])
-        await new[0].api("/v1/queue/flush", {"all": True})
-
-        async def has_counted_the_bounce() -> bool:
-            return (await old.api("/v1/troubles"))["mail"]["delivered"] == 1
-
-        await until(has_counted_the_bounce)
-        said = await smtpraft("status", "--config", config_of(old))
-        assert "1 delivered, 1 returned" in said.stderr
-        assert "DESTINATION" not in said.stderr
-        said = await smtpraft("status", "--config", config_of(old), "-w", "json")
-        assert "destinations" not in json.loads(said.stdout)[0]["health"]
-        assert (await new[0].api("/v1/troubles"))["summary"].startswith("0 delivered, 1 returned")

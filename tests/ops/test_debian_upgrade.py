@@ -17,7 +17,7 @@ import pytest
 
 from smtpraft.cluster.base.level import LEVEL
 from tests.manual import prose, to_type
-from tests.rig.cluster.previous import RELEASES, unpack
+from tests.rig.cluster.previous import PREVIOUS, RELEASES, unpack
 from tests.rig.debian_releases import root_of, upgradable_root
 from tests.rig.waiting import until_blocking
 
@@ -28,8 +28,7 @@ from .steady_mail import SteadyMail
 
 pytestmark = [pytest.mark.ops, pytest.mark.serial, pytest.mark.timeout(1800)]
 
-PREVIOUS: Final = "6f1245e8"  # the last release with DynamicUser=
-LATEST: Final = [*RELEASES][-1]
+OLD: Final = "6f1245e8"  # the last release with DynamicUser=
 OPERATIONS: Final = "operations.md"
 INSTALL: Final = "apt-get install -y ./smtpraft_*.deb\n"
 PRIVATE_DISK: Final = """\
@@ -72,22 +71,29 @@ def is_missed(made: Rack, node: str) -> bool:
 
 
 def upgrade_smtpraft(made: Rack, mail: SteadyMail, package: Path) -> None:
-    """All machines get the package first, and restart later. The second loses power before its package is set up."""
-    _hold, check, restart, _finish = to_type(OPERATIONS, "Upgrade")
+    """All machines get the package, and the operator pastes what it prints: first all nodes stop, and then all start.
+
+    The second machine loses power before its package is set up, so its node starts with this release too early.
+    """
+    printed = {}
     for number in (1, 2, 3):
         hand_over(package, made[number])
     for number in (1, 3):
         unit = f"smtpraft@node-{number}"
         before = made[number].shown(unit, "MainPID")
-        made.type(number, f"{INSTALL}{check}systemctl reload {unit}")  # there is no /bin/kill
+        printed[number] = commands_in(made.type(number, INSTALL))
+        made.type(number, f"systemctl reload {unit}")  # there is no /bin/kill
         mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
         assert made[number].shown(unit, "MainPID") == before
     made.type(2, "dpkg --unpack smtpraft_*.deb")
     reboot(made[2])
-    mail.wait_more("acknowledged", 10, "10.0.0.2")
-    made.type(2, "dpkg --configure -a; smtpraft check quorum --wait 120")
-    for number in (1, 3):
-        made.type(number, restart)
+    mail.wait_more("acknowledged", 10, "10.0.0.1")
+    printed[2] = commands_in(made.type(2, "dpkg --configure -a"))
+    for step in ("stop", "start", "check quorum"):
+        for number, commands in printed.items():
+            (command,) = (each for each in commands if f" {step} " in each)
+            made.type(number, command)
+    for number in (1, 2, 3):
         mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
     for number in (1, 2, 3):
         process = made[number].shown(f"smtpraft@node-{number}", "MainPID")
@@ -112,7 +118,7 @@ def test_a_cluster_moves_to_this_release_and_debian_13_under_load(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, package: Path, package_13: Path
 ) -> None:
     """Then a new machine with Debian 13 replaces one. The third machine has its data on a disk at /var/lib/private."""
-    source = unpack(PREVIOUS, tmp_path_factory.mktemp("previous"))
+    source = unpack(OLD, tmp_path_factory.mktemp("previous"))
     previous = plain_package("SMTPRAFT_DEB_PREVIOUS", source, source / "dist")
     with (
         installed(tmp_path / "old", upgradable_root(), previous) as old,
@@ -143,7 +149,7 @@ def test_a_cluster_moves_to_this_release_and_debian_13_under_load(
 def commands_in(printed: str) -> list[str]:
     """Return the commands that a package or `status` has printed, each on an indented line of its own."""
     ours = printed[printed.index("smtpraft: ") :]  # apt indents the names of the packages
-    return [line.strip() for line in ours.splitlines() if re.match(r" +(echo|smtpraft|rm|apt-get) ", line)]
+    return [line.strip() for line in ours.splitlines() if re.match(r" +(echo|smtpraft|systemctl|rm|apt-get) ", line)]
 
 
 def advice_of(made: Rack, number: int) -> str:
@@ -166,7 +172,7 @@ def install_and_follow(made: Rack, mail: SteadyMail, number: int, package: Path,
             made.type(number, command)
     status = status_of(made, number)
     assert status["version"] in package.name
-    assert status["level"] == RELEASES[LATEST]
+    assert status["level"] == RELEASES[PREVIOUS]
     made.type(number, "echo hello | /usr/sbin/sendmail ann@example.org")
     mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
     mail.wait_more("delivered", 10, f"10.0.0.{number}")
@@ -188,7 +194,7 @@ def test_the_package_and_status_guide_an_upgrade_the_way_back_and_the_finish(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, package: Path
 ) -> None:
     """The operator reads no manual, and pastes each command that is printed."""
-    source = unpack(LATEST, tmp_path_factory.mktemp("latest"))
+    source = unpack(PREVIOUS, tmp_path_factory.mktemp("latest"))
     latest = plain_package("SMTPRAFT_DEB_LATEST", source, source / "dist")
     with installed(tmp_path / "old", upgradable_root(), latest) as old, rack(tmp_path, old) as made:
         mail = SteadyMail(tmp_path, made.stack, pause_s=0.5)
@@ -212,7 +218,7 @@ def test_the_package_and_status_guide_an_upgrade_the_way_back_and_the_finish(
             check_advice(made, upgraded=range(number + 1, 4))
         upgrade()
         for number in (1, 2, 3):
-            assert status_of(made, number)["level"] == RELEASES[LATEST]
+            assert status_of(made, number)["level"] == RELEASES[PREVIOUS]
             (finish,) = commands_in(advice_of(made, number))
             made.type(number, finish)
             mail.wait_more("acknowledged", 10, f"10.0.0.{number}")

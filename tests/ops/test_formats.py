@@ -22,7 +22,7 @@ from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.acme import acme_cluster, presented
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import Stage
-from tests.rig.cluster.previous import IN_EVERY_RUN, RELEASES, ROOT, launch_previous, unbuilt, wait_level
+from tests.rig.cluster.previous import RELEASES, ROOT, launch_previous, unbuilt, wait_level
 from tests.rig.cluster.search import search, send_with_id
 from tests.rig.cluster.settings import config_of
 from tests.rig.smtp_client import SmtpClient, send
@@ -31,8 +31,6 @@ from tests.rig.waiting import LIMIT_S, until
 pytestmark = pytest.mark.timeout(120)
 
 WRITERS = {
-    "be120dbe159d0b8eaad9dcc7fc344a2c72d99f1a": "queue 1, notes 1, no promises, an identity without incarnation",
-    "f447210": "queue 2",
     "01005d8": "queue 3, notes 2",
     "4d336be": "the first release",
     "d13857e": "level 2, notes 3, commands 3",
@@ -53,10 +51,8 @@ async def stop(node: DemoNode) -> None:
     assert await asyncio.to_thread(node.process.wait, LIMIT_S) == 0
 
 
-@pytest.mark.parametrize(
-    "commit",
-    [pytest.param(each, marks=pytest.mark.nodes if each in IN_EVERY_RUN else pytest.mark.ops) for each in WRITERS],
-)
+@pytest.mark.ops
+@pytest.mark.parametrize("commit", WRITERS)
 async def test_data_of_an_older_release_is_readable(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, commit: str
 ) -> None:
@@ -187,3 +183,10 @@ def test_the_table_of_formats_names_one_commit_that_runs_here_for_each_version()
     for row in (row for row in rows if not row[3].startswith(" this release")):
         (commit,) = re.findall(r"\b[0-9a-f]{7,8}\b", row[3])
         assert any(writer.startswith(commit) for writer in WRITERS), row
+
+
+def test_older_releases_run_only_where_they_write_data() -> None:
+    """In these files, all nodes of such a release stop before this release starts."""
+    starts = re.compile(r"(unbuilt|start_release)\((?![^()]*PREVIOUS)")
+    found = {file.name for file in (ROOT / "tests").rglob("test_*.py") if starts.search(file.read_text())}
+    assert found == {"test_formats.py", "test_old_clusters.py", "test_cluster_repeats.py"}

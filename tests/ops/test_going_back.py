@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -29,7 +30,7 @@ from tests.rig.cluster.accounts import HOME, Accounts, furnish
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.load import small_messages
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
-from tests.rig.cluster.previous import RELEASES, Environment, launch_previous, levels, unbuilt, wait_level
+from tests.rig.cluster.previous import PREVIOUS, RELEASES, Environment, launch_previous, levels, unbuilt, wait_level
 from tests.rig.cluster.search import search
 from tests.rig.cluster.settings import config_of, route_table
 from tests.rig.dkim import made, verdicts
@@ -40,7 +41,7 @@ from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(400)]
 
-PREVIOUS, HELD = list(RELEASES.items())[-1]
+HELD = RELEASES[PREVIOUS]
 PROGRAM = (sys.executable, "-m", "smtpraft")
 FATES = {"fine": "delivered", "busy": "deferred", "gone": "kept"}
 """By the local part of the recipient. The notification of a failure is refused too."""
@@ -77,10 +78,15 @@ class Site:
         self.events: list[tuple[Any, ...]] = []
         self.may_have_gap = False
 
-    async def restart(self, node: RigNode, *, goes_back: bool = False) -> None:
-        """A node that goes back is killed, so that the previous release applies the last entries again."""
+    async def restart(self, node: RigNode, *, goes_back: bool = False, rebuilds: bool = False) -> None:
+        """A node that goes back is killed, so that the previous release applies the last entries again.
+
+        With `rebuilds` it loses its database, and applies all entries again, also those of the other release.
+        """
         (outage,) = (self.stage.kill if goes_back else self.stage.terminate)(node)
         await asyncio.to_thread(node.process.wait, LIMIT_S)
+        if rebuilds:
+            shutil.rmtree(node.directory / "data" / "spool")
         if goes_back:
             self.may_have_gap = len(self.nodes) == 1  # a crash takes the last half second of a node's history
             launch_previous(node, self.previous)
@@ -224,7 +230,7 @@ async def test_an_upgrade_is_tried_undone_repeated_and_finished(
                 assert await levels(cluster) == {HELD}
                 if step == "finish":
                     hold_file(node).unlink()
-                await site.restart(node, goes_back=goes_back)
+                await site.restart(node, goes_back=goes_back, rebuilds=node is first and count > 1)
                 await site.use(node, f"{step}-{node.id}")
 
         async with stage.load(clients_per_node=1, pace_s=0.1, messages=small_messages()) as load:

@@ -1,4 +1,4 @@
-"""docs/programs.md: its examples with the real mail libraries, and the feed beside nodes of the last release."""
+"""docs/programs.md: its examples with the real mail libraries, and the feed beside nodes of the previous release."""
 
 from __future__ import annotations
 
@@ -22,13 +22,10 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from benches.system import postfix
-from smtpraft.client.exits import Exit
-from smtpraft.features import Feature
 from tests.manual import ROOT, blocks, to_type
 from tests.rig.certificates import CertificateFolder
-from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
-from tests.rig.cluster.previous import launch_previous, unbuilt, wait_level
+from tests.rig.cluster.previous import PREVIOUS, RELEASES, launch_previous, unbuilt, wait_level
 from tests.rig.cluster.search import search, send_with_id
 from tests.rig.cluster.settings import config_of
 from tests.rig.programs import missing, needed
@@ -216,10 +213,10 @@ async def test_the_command_curl_and_the_webhook_report_a_delivery(tmp_path: Path
         assert [event["queue_id"] for event in posted] == ids
 
 
-async def test_beside_the_last_release_the_feed_is_right_or_says_why_not(
+async def test_a_node_that_has_lost_its_history_gets_the_feed_from_the_previous_release(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    release = unbuilt("2ee4c895", tmp_path_factory)
+    release = unbuilt(PREVIOUS, tmp_path_factory)
     async with Stage(tmp_path, start=False, settings=PATIENT) as stage:
         stage.witness.arrived = lambda *_: None  # this mail is not in the journal
         cluster = stage.cluster
@@ -229,7 +226,7 @@ async def test_beside_the_last_release_the_feed_is_right_or_says_why_not(
         cluster.launch(new)
         for node in cluster.nodes:
             await cluster.wait_ready(node)
-        await wait_level(cluster, 5)
+        await wait_level(cluster, RELEASES[PREVIOUS])
         ids = [await queued(node, number) for number, node in enumerate(cluster.nodes)]
 
         async def delivered(node: RigNode) -> list[str]:
@@ -247,46 +244,11 @@ async def test_beside_the_last_release_the_feed_is_right_or_says_why_not(
             await cluster.wait_ready(node)
 
         await until(is_complete, "the feed has the mail of all nodes")
-        status, output, errors = await run(old, "outcomes")
-        assert (status, output, "upgrade it" in errors) == (Exit.UNAVAILABLE, "", True)
-
         await restart(new, loses_history=True)
-        refusal = await new.api("/v1/outcomes", status=503)
-        assert re.search(f"no answer from {old.id}, {upgraded.id}.*older release", refusal["error"])
-        await restart(upgraded)  # it has the history that the last release wrote
-        assert await delivered(upgraded) == ids
         await until(lambda: is_answered(new), "the nodes are connected")
         assert await delivered(new) == ids
-
-
-async def test_the_last_release_reads_a_history_with_copies_of_envelopes(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """The old node keeps the level down. The new one restarts, deletes a message, and is then taken back."""
-    release = unbuilt("730a73f6", tmp_path_factory)
-    async with Stage(tmp_path, count=2, start=False, settings=PATIENT) as stage:
-        await stage.witness.close()
-        cluster = stage.cluster
-        old, new = cluster.nodes
-        launch_previous(old, release, HISTORY__KEEP_S="0")
-        await cluster.restart(new)
-        await wait_level(cluster, Feature.REPEATS)
-        message = await queued(new, 1)
-        await new.api("/v1/queue/hold", {"ids": [message]})
-        stage.terminate(new)
-        await until(lambda: not new.running, "the node stops")
-        await cluster.restart(new)
-        await new.api("/v1/queue/delete", {"ids": [message]})
-        events = (await new.api("/v1/outcomes"))["events"]
-        assert (events[-1]["what"], events[-1]["recipients"]) == ("deleted", ["ann@example.net"])
-
-        stage.terminate(new)
-        await until(lambda: not new.running, "the node stops")
-        launch_previous(new, release)
-        await cluster.wait_ready(new)
-        read = (await new.api("/v1/outcomes"))["events"]
-        assert [(x["id"], x["recipients"]) for x in read] == [(x["id"], x["recipients"]) for x in events]
-        assert (await new.api(f"/v1/queue/{message}/trace"))["steps"][-1]["what"] == "deleted"
+        await restart(upgraded)  # it has the history that the previous release wrote
+        assert await delivered(upgraded) == ids
 
 
 async def is_answered(node: RigNode) -> bool:

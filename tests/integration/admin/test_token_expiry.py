@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import subprocess
-import sys
 import time
 from datetime import datetime
 from pathlib import Path
@@ -20,10 +16,8 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.control.named_tokens import NamedTokens
 from smtpraft.features import Feature
 from smtpraft.spool import recordclient
-from smtpraft.spool.records import Space
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, endpoint
-from tests.rig.cluster.previous import unbuilt
 from tests.rig.waiting import LIMIT_S, until
 
 from .staff import SHOP, site
@@ -31,15 +25,6 @@ from .staff import SHOP, site
 DAY_S = 86_400
 END = 4_102_444_800  # 2100-01-01 00:00:00 UTC
 EXPIRED = "the token ann expired on 2100-01-01 00:00:00 UTC: ask for a new one"
-
-IN_THE_PREVIOUS_RELEASE = """
-import json, sys, types
-from smtpraft.control.named_tokens import NamedTokens
-stored, given = json.load(sys.stdin)
-records = {key: bytes.fromhex(value) for key, value in stored.items()}
-tokens = NamedTokens(types.SimpleNamespace(of=lambda _: records, keys=lambda _: list(records)))
-print(json.dumps([[each.name for each in tokens.listed()], [bool(tokens.verified(each.encode())) for each in given]]))
-"""
 
 
 def set_clock(monkeypatch: pytest.MonkeyPatch, now: float) -> None:
@@ -146,25 +131,6 @@ async def test_below_its_level_no_token_can_expire(tmp_path: Path, monkeypatch: 
         assert (status, refusal["code"], "tokens cannot expire yet" in refusal["error"]) == (409, "older-release", True)
         await it.token("bob", "read")
         assert [each["name"] for each in (await it.ask("/v1/tokens"))[1]["tokens"]] == ["bob"]
-
-
-@pytest.mark.nodes
-async def test_the_previous_release_lists_a_token_that_expires_and_never_accepts_it(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    async with site(tmp_path) as it:
-        given = [await it.token("ann", "read", expires=END), await it.token("bob", "read")]
-        stored = {key: value.hex() for key, value in it.node.mail.records.of(Space.SECRETS).items()}
-    done = await asyncio.to_thread(
-        subprocess.run,
-        [sys.executable, "-c", IN_THE_PREVIOUS_RELEASE],
-        input=json.dumps([stored, given]).encode(),
-        env=os.environ | unbuilt("fff210f0", tmp_path_factory),
-        stdout=subprocess.PIPE,
-        check=True,
-        timeout=LIMIT_S,
-    )
-    assert json.loads(done.stdout) == [["ann", "bob"], [False, True]]
 
 
 async def test_a_login_that_does_not_exist_gets_a_warning_and_its_token(

@@ -16,14 +16,13 @@ from smtpraft.protocols.mail.programurl import shown_url
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.machines import loopback_machines
 from tests.rig.cluster.nodes import RigNode, Stage, log_of
-from tests.rig.cluster.previous import launch_previous, unbuilt, wait_level
+from tests.rig.cluster.previous import PREVIOUS, launch_previous, unbuilt, wait_level
 from tests.rig.servers.http_receiver import HttpReceiver
 from tests.rig.waiting import until
 
 pytestmark = pytest.mark.nodes
 
 SECRET = "k7Qm2xVb9Zt"
-RELEASE_0_7 = "89b5287c"
 ALIAS, DESK = "help@a.example", "desk@a.example"
 
 
@@ -82,7 +81,7 @@ async def destinations(node: RigNode) -> list[tuple[str, int, bool]]:
 async def test_a_repeat_and_a_suspension_are_the_same_for_both_releases(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    previous = await asyncio.to_thread(unbuilt, RELEASE_0_7, tmp_path_factory)
+    previous = await asyncio.to_thread(unbuilt, PREVIOUS, tmp_path_factory)
     async with HttpReceiver() as program, Stage(tmp_path, count=2, start=False, expected=["hold-level"]) as stage:
         url, cluster = f"{program.url}/{SECRET}", stage.cluster
         name = shown_url(url)

@@ -1,4 +1,4 @@
-"""Named tokens and the record of changes on three real nodes, of which one first runs the last release."""
+"""Named tokens and the record of changes on three real nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 
 from smtpraft.cluster.base.level import LEVEL
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
-from tests.rig.cluster.previous import launch_previous, unbuilt
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.nodes
@@ -40,7 +39,7 @@ async def recorded(node: RigNode) -> list[tuple[str, str]]:
     return [(each["author"], each["text"]) for each in page["events"] if "spam" in each["text"]]
 
 
-async def test_tokens_wait_for_the_upgrade_and_then_work_and_end_on_every_node(
+async def test_tokens_work_and_end_on_every_node(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     folder = tmp_path_factory.mktemp("team")  # short, for the Unix sockets
@@ -48,24 +47,17 @@ async def test_tokens_wait_for_the_upgrade_and_then_work_and_end_on_every_node(
     file.write_text(ADMIN)
     async with Stage(folder, settings=PATIENT, start=False) as stage:
         cluster = stage.cluster
-        first, second, old = cluster.nodes
+        first, second, third = cluster.nodes
         for node in cluster.nodes:
             node.configure(admin={"token_file": str(file)})
-        launch_previous(old, unbuilt("730a73f6", tmp_path_factory))
-        cluster.launch(first)
-        cluster.launch(second)
-        await wait_level(cluster.nodes, 6)
-        refusal = await first.socket_api("/v1/tokens/add", {"name": "ann", "role": "helpdesk"}, 409)
-        assert "older release" in refusal["error"]
+        await cluster.start()
+        await wait_level(cluster.nodes, LEVEL)
         assert (await ask(first, ADMIN, "/v1/lists/add", BLOCK))[0] == 200
         added = "Added to the list block: spam@example.net"
-        assert await recorded(second) == await recorded(old) == [("an operator at 127.0.0.1", added)]
+        assert await recorded(second) == await recorded(third) == [("an operator at 127.0.0.1", added)]
 
-        stage.kill(old)
-        cluster.launch(old)
-        await wait_level(cluster.nodes, LEVEL)
         token = (await first.socket_api("/v1/tokens/add", {"name": "ann", "role": "helpdesk"}))["token"]
-        assert (await ask(old, token, "/v1/lists/delete", BLOCK))[0] == 200
+        assert (await ask(third, token, "/v1/lists/delete", BLOCK))[0] == 200
         async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {token}"}) as session:
             streams = [await session.get(f"http://127.0.0.1:{node.admin_port}/v1/events") for node in cluster.nodes]
             assert (await ask(second, ADMIN, "/v1/tokens/revoke", {"name": "ann"}))[1]["unconfirmed"] == []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import smtplib
 import socketserver
 import sys
@@ -22,7 +21,6 @@ from smtpraft.protocols.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_
 from smtpraft.tools.bench import openloop, session
 from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
-from tests.rig.cluster.previous import unbuilt
 from tests.rig.waiting import LIMIT_S
 
 ACCEPTED = "250 2.0.0 Ok"
@@ -290,23 +288,3 @@ async def test_a_cluster_replicates_the_mail_and_delivers_none(
         deliveries = [line for node in cluster.nodes for line in log_of(node).splitlines() if " Delivery " in line]
     assert len(deliveries) == 61
     assert all("discard" in line for line in deliveries)
-
-
-@pytest.mark.nodes
-async def test_a_cluster_with_a_node_of_level_2_gets_no_mail(
-    tmp_path: Path,
-    tmp_path_factory: pytest.TempPathFactory,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(session, "LEVEL_WAIT_S", 2.5)  # time enough to raise the level, if that were possible
-    previous = unbuilt("d13857e", tmp_path_factory)
-    async with Stage(tmp_path, count=2, settings=PATIENT, start=False) as stage:
-        old, new = stage.cluster.nodes
-        old.start(os.environ | previous | {f"SMTPRAFT_{name}": value for name, value in PATIENT.items()})
-        await stage.cluster.restart(new)
-        await stage.cluster.wait_ready(old)
-        for node, reason in ((old, "not a smtpraft node of level 3"), (new, "below level 3")):
-            command = ["bench", "latency", "--target", f"127.0.0.1:{node.smtp_port}", *TWENTY]
-            assert await asyncio.to_thread(main, command) == Exit.UNAVAILABLE
-            assert reason in capsys.readouterr().err

@@ -1,10 +1,12 @@
-"""Earlier releases, taken from the git history, for tests of upgrades."""
+"""Earlier releases, taken from the git history, for tests of upgrades. None is compiled.
+
+Only `PREVIOUS` runs beside this release. The others write data, and have stopped before this release starts.
+"""
 
 from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import tarfile
 from pathlib import Path
 from typing import Final
@@ -14,7 +16,7 @@ import pytest
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import PATIENT, Cluster
-from tests.rig.programs import fetching, needed
+from tests.rig.programs import needed
 from tests.rig.waiting import until
 
 ROOT: Final = Path(__file__).resolve().parents[3]
@@ -30,9 +32,8 @@ RELEASES: Final = {
     "89b5287c": 8,
 }
 """Their commits, oldest first, each with the level that it supports."""
-FIRST: Final = "4d336be"
-IN_EVERY_RUN: Final = ("4d336be", "69cfb317", "fff210f0", "89b5287c")
-"""The short forms of these are in `make test-nodes`. Those of the others are in `make test-ops`."""
+FIRST: Final = next(iter(RELEASES))
+PREVIOUS: Final = [*RELEASES][-1]
 
 
 def unbuilt(ref: str, directories: pytest.TempPathFactory) -> dict[str, str]:
@@ -69,19 +70,6 @@ def unpack(ref: str, directory: Path, *paths: str) -> Path:
     return source
 
 
-def build_previous(directory: Path, ref: str = FIRST) -> Path:
-    """Build a release below `directory`; return what PYTHONPATH must begin with to run it."""
-    source, target = unpack(ref, directory), directory / "package"
-    install = (sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", "--no-deps")
-    # Its dependencies are those of today's environment. The group `test` has those that we no longer need.
-    clean = {name: value for name, value in fetching().items() if not name.startswith("SMTPRAFT_")}
-    built = subprocess.run(
-        [*install, "--target", str(target), str(source)], env=clean, capture_output=True, text=True, check=False
-    )
-    assert built.returncode == 0, built.stdout[-2000:] + built.stderr[-2000:]
-    return target
-
-
 def _git(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["git", "-C", str(ROOT), *words], capture_output=True, text=True, check=False)
 
@@ -92,6 +80,15 @@ Environment = dict[str, str]
 def launch_previous(node: DemoNode, previous: Environment, **settings: str) -> None:
     """Start `node` with an earlier release."""
     node.start(os.environ | previous | {f"SMTPRAFT_{name}": value for name, value in (PATIENT | settings).items()})
+
+
+async def start_release(cluster: Cluster, release: str, directories: pytest.TempPathFactory, **settings: str) -> None:
+    """Start all nodes with an earlier release; return when they work at its level."""
+    for node in cluster.nodes:
+        launch_previous(node, unbuilt(release, directories), **settings)
+    for node in cluster.nodes:
+        await cluster.wait_ready(node)
+    await wait_level(cluster, None if release == FIRST else RELEASES[release])
 
 
 async def levels(cluster: Cluster) -> set[object]:
