@@ -5,17 +5,13 @@ import cython
 from libc.stdint cimport uint64_t
 
 
+@cython.final
 cdef class LaneProposal:
     cdef bytes payload
     cdef readonly uint64_t seq
     cdef readonly double began
     cdef readonly double deadline_s
     cdef readonly double handed_out_at
-
-    cdef object commit(self, uint64_t index)
-
-
-cdef class _Submitted(LaneProposal):
     cdef object _done
     cdef object _predicted
 
@@ -33,10 +29,8 @@ cdef class Lane:
     cdef readonly Py_ssize_t pending_bytes
     cdef public object want_turn
 
-    cdef double now(self) except? -1
+    @cython.locals(pending_bytes=Py_ssize_t, proposal=LaneProposal)
     cpdef bint submit(self, object command, object done, object predicted, object deadline_s) except -1
-    @cython.locals(pending_bytes=Py_ssize_t)
-    cdef bint propose(self, LaneProposal proposal) except -1
     @cython.locals(payloads=list, proposal=LaneProposal)
     cpdef list hand_out(self, object session, object done_below, double now, Py_ssize_t bytes_max)
     @cython.locals(entries=list, others=list, entry=tuple, certain=bint, now=double, proposal=LaneProposal)

@@ -4,8 +4,7 @@ Each `Proposals` owns one `Lane`. The lane only queues commands and replies to t
 sequence numbers, computes `done_below`, and takes over the pending commands after a leader change, at the end of the
 session, when a commit is late, or when a result is `UNFORESEEN`.
 
-`Node.propose` and the simulator use this module compiled or not. The SMTP fast path subclasses `LaneProposal` in C, so
-it needs the compiled module.
+`Node.propose` and the simulator use this module, compiled or not.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from smtpraft.runtime.histogram import Histogram
 __all__ = ["COMPILED", "Lane", "LaneProposal"]
 
 COMPILED: Final = compiled.FAST_PATH and compiled.is_compiled(sys.modules[__name__])
-"""True if the SMTP fast path can use this module: it is compiled, and the fast path is enabled."""
+"""True if this module is compiled, and the fast path is enabled."""
 
 _EMPTY_HEADER: Final = bytes(COMMAND_HEADER_BYTES)
 
@@ -45,10 +44,12 @@ class LaneOwner(Protocol):
 
 
 class LaneProposal:
-    """One command on the fast path. A subclass adds the caller that waits for it. Times are on the node's clock."""
+    """One command on the fast path, and the caller that waits for it. Times are on the node's clock."""
 
-    def __init__(self, payload: bytes, deadline_s: float) -> None:
-        self.payload = payload
+    def __init__(self, command: bytes, done: _Done, predicted: _Predicted, deadline_s: float) -> None:
+        self._done = done
+        self._predicted = predicted
+        self.payload = b"".join((_EMPTY_HEADER, command))
         """Space for the command header, then the command. Not shared: `Lane.hand_out` fills the header in place."""
         self.deadline_s = deadline_s
         """Seconds after `began` at which the command is cancelled."""
@@ -68,29 +69,13 @@ class LaneProposal:
         This runs inside a driver turn, so it must be quick, must not raise, and must not propose anything. It may
         return `UNFORESEEN` without a reply.
         """
-        raise NotImplementedError
-
-    def waiter(self) -> tuple[_Done, _Predicted]:
-        """Return the `done` and `predicted` callbacks for `Proposals.propose`."""
-        raise NotImplementedError
-
-
-class _Submitted(LaneProposal):
-    """A command that Python code passed to `Lane.submit`."""
-
-    def __init__(self, command: bytes, done: _Done, predicted: _Predicted, deadline_s: float) -> None:
-        self.payload = b"".join((_EMPTY_HEADER, command))
-        self.deadline_s = deadline_s
-        self._done = done
-        self._predicted = predicted
-
-    def commit(self, index: int) -> object:
         result = self._predicted(index)
         if result is not UNFORESEEN:
             self._done(result, None)
         return result
 
     def waiter(self) -> tuple[_Done, _Predicted]:
+        """Return the `done` and `predicted` callbacks for `Proposals.propose`."""
         return self._done, self._predicted
 
 
@@ -139,25 +124,17 @@ class Lane:
         """The time at which the oldest uncommitted command was proposed; infinity if there is none."""
         return self._open[self.first_open].began if self._open else inf
 
-    def now(self) -> float:
-        """Return the time of the node's clock, in seconds."""
-        return self._clock()
-
     def submit(self, command: bytes, done: _Done, predicted: _Predicted, deadline_s: float) -> bool:
-        """Like `propose`, for a command with the callbacks of `Proposals.propose`."""
-        return self.propose(_Submitted(command, done, predicted, deadline_s))
-
-    def propose(self, proposal: LaneProposal) -> bool:
         """Queue a command and return True, or change nothing and return False if it must go through `Proposals`."""
         if self._closed or self.want_turn is None:
             return False
+        proposal = LaneProposal(command, done, predicted, deadline_s)
         pending_bytes = self.pending_bytes + len(proposal.payload)
         seq = self._proposals.number_for_lane(pending_bytes)
         if not seq:
             return False
         proposal.seq = seq
-        proposal.began = self.now()
-        proposal.handed_out_at = 0.0
+        proposal.began = self._clock()
         self._open[seq] = proposal
         self.pending_bytes = pending_bytes
         if not self._outbox:
@@ -188,7 +165,7 @@ class Lane:
             return entries
         others = []
         certain = True
-        now = self.now()
+        now = self._clock()
         for entry in entries:
             index, number, payload = entry
             proposal = self._open.pop(number, None) if certain and payload is None else None
