@@ -100,3 +100,11 @@ def test_the_shortcut_for_plain_fields_agrees_with_the_parser(value: bytes) -> N
         shown = summary_of(section_of(content), with_key=False, with_subject=False)
         is_listed = shown.header_from == "ads@shop.example"
     assert _is_unlisted(LISTED, "+", content) != is_listed
+
+
+@pytest.mark.parametrize("field", [b"X: 1\nFrom: ads@shop.example", b"From\0:\rads@shop.example\0"])
+async def test_a_bare_octet_does_not_hide_an_author(field: bytes) -> None:
+    peer = SessionClient(host=STRANGER, local_domains=["d"])
+    peer.server.host.services.lists.apply([("block:from ads@shop.example", True)])
+    said = b"EHLO c\r\nMAIL FROM:<a@b>\r\nRCPT TO:<c@d>\r\nDATA\r\n%b\r\n\r\n.\r\n" % field
+    assert (await peer.say(said)).endswith(b"550 5.7.1 Error: the address in the From: field is blocked\r\n")

@@ -118,6 +118,8 @@ async def test_the_ehlo_reply_is_one_write() -> None:
         b"250-ENHANCEDSTATUSCODES",
         b"250-CHUNKING",
         b"250-LIMITS RCPTMAX=1000",
+        b"250-DSN",
+        b"250-XIDEMPOTENCY ANY-TEXT",
         b"250 HELP",
         b"",
     ]
@@ -203,6 +205,8 @@ async def test_envelope_and_content_are_submitted() -> None:
         body_8bitmime=True,
         client_host="127.0.0.1",
         helo="client.example",
+        trace="t-1",
+        message_id="<t-1@mx.test>",
     )
     assert content == (
         b"Received: from client.example ([127.0.0.1])\r\n\tby mx.test (smtpraft) with ESMTP id t-1;\r\n"
