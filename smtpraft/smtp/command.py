@@ -23,7 +23,9 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from smtpraft.protocols.mail.mailbox import ATOM, LABEL_CHARACTER, QUOTED_STRING, complete, or_beyond_ascii, repaired
 from smtpraft.smtp.policy import STRANGER, Rights, client_address
@@ -60,7 +62,7 @@ def no_dsn() -> bool:
     return False
 
 
-class MailArguments(NamedTuple):
+class MailArguments(msgspec.Struct, frozen=True):
     """The parsed argument of MAIL. `size_bytes` is 0 if it was not declared."""
 
     path: Path
@@ -261,7 +263,7 @@ class AddressError(ValueError):
     """The text is not a valid RFC 5321 path. The error message gives the reason, and never quotes the text."""
 
 
-class Path(NamedTuple):
+class Path(msgspec.Struct, frozen=True):
     """A forward- or reverse-path. `<>` has neither part; `<postmaster>` has no domain."""
 
     local_part: str

@@ -59,5 +59,6 @@ cdef class ClientConnection:
     cdef _start_wait(self, double wait_max_s)
     cdef _wait_for_command(self)
     cdef _flush(self)
+    cdef _reply(self, str reply)
     cpdef _release(self)
     cdef _finish(self, str last_reply, bint polite)

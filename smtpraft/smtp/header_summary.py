@@ -10,7 +10,6 @@ A sender chooses all of it, so it must grant nothing.
 from __future__ import annotations
 
 import re
-from itertools import islice
 from typing import Final
 
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
@@ -32,18 +31,18 @@ _PLAIN_FROM: Final = re.compile(rb'(?>"[^"\\]*+"|[^"(<@])*+<%b>|%b' % (_ADDRESS,
 def summary_of(section: bytes, *, with_key: bool, with_subject: bool) -> HeaderSummary:
     """Return the summary of a header section. It takes linear time."""
     lowered = b"\n" + section.lower()
-
-    def values(field: re.Pattern[bytes], count: int) -> list[bytes]:
-        return [section[found.start(1) - 1 : found.end(1) - 1] for found in islice(field.finditer(lowered), count)]
-
-    authors = values(_FROM, 2)
-    keys = values(_KEY, 1) if with_key else []
-    subjects = values(_SUBJECT, 1) if with_subject else []
+    author = _FROM.search(lowered)
+    is_only_author = author is not None and _FROM.search(lowered, author.end()) is None
     return HeaderSummary(
-        header_from=_first_address(authors[0]) if len(authors) == 1 else "",
-        key=normal_key(_unfolded(keys[0])) if keys else "",
-        subject=_unfolded(subjects[0])[:SUBJECT_BYTES_MAX] if subjects else b"",
+        header_from=_first_address(_value(section, author)) if is_only_author else "",
+        key=normal_key(_unfolded(_value(section, key))) if with_key and (key := _KEY.search(lowered)) else "",
+        subject=_unfolded(_value(section, _SUBJECT.search(lowered)))[:SUBJECT_BYTES_MAX] if with_subject else b"",
     )
+
+
+def _value(section: bytes, field: re.Match[bytes] | None) -> bytes:
+    """Return the value of a field as it is written. `field` was found in the lowered section, behind an added LF."""
+    return section[field.start(1) - 1 : field.end(1) - 1] if field else b""
 
 
 def _first_address(value: bytes) -> str:

@@ -16,6 +16,8 @@ cdef class CommandLines:
     cdef _keep_last_cr(self)
 
 
+@cython.locals(octet=cython.uchar)
+cdef bint _has_bare(bytes line) except -1
 cdef tuple _command(bytes line)
 cdef bytes _undecided(bytes data)
 

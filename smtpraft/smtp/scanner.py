@@ -25,8 +25,8 @@ _UNDECIDED: Final = (b"\r\n.\r", b"\r\n.", b"\r\n", b"\n.", b"\r", b"\n")  # lon
 _BLOCK_BYTES: Final = 128 * 1024  # small arrivals are gathered into blocks of this size
 
 
-_ATOM: Final = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+"
-_SUBDOMAIN: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
+_ATOM: Final = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]++"
+_SUBDOMAIN: Final = r"(?!-)[A-Za-z0-9_-]{1,63}+(?<!-)"
 _PLAIN_PATH: Final = re.compile(rf"<({_ATOM}(?:\.{_ATOM})*)@({_SUBDOMAIN}(?:\.{_SUBDOMAIN})*)>")
 _PLAIN_BYTES_MAX: Final = 255  # of a local part, and of a domain (RFC 5321 §4.5.3.1.2)
 
@@ -47,9 +47,10 @@ def plain_path(text: str) -> tuple[str, str, int] | None:
     `parse_path` decides that.
     """
     match = _PLAIN_PATH.match(text)
-    if match is None or len(match[1]) > _PLAIN_BYTES_MAX or len(match[2]) > _PLAIN_BYTES_MAX:
+    if match is None:
         return None
-    return match[1], match[2], match.end()
+    local_part, domain = match.groups()
+    return None if max(len(local_part), len(domain)) > _PLAIN_BYTES_MAX else (local_part, domain, match.end())
 
 
 class CommandLines:
@@ -81,7 +82,7 @@ class CommandLines:
         A fault is reported once per line, as soon as it is seen. Otherwise a client that ends its lines with a bare LF
         would wait forever for a reply.
         """
-        while True:
+        while self._position < len(self._data):
             end = self._data.find(b"\r\n", self._position)
             if self._discarding:
                 if end < 0:
@@ -98,9 +99,10 @@ class CommandLines:
                 return fault
             line = self._data[self._position : end]
             self._position = end + 2
-            if b"\n" in line or b"\r" in line or b"\0" in line:
+            if _has_bare(line):
                 return LineFault.BARE
             return LineFault.TOO_LONG if len(line) > COMMAND_BYTES_MAX_EXTENDED else _command(line)
+        return None
 
     def take_rest(self) -> bytes:
         """Remove and return all buffered bytes, for example because they are message content."""
@@ -111,13 +113,21 @@ class CommandLines:
 
     def _unfinished_fault(self) -> LineFault | None:
         start = self._data[self._position :].removesuffix(b"\r")  # this CR may be the start of the CRLF
-        if b"\n" in start or b"\r" in start or b"\0" in start:
+        if _has_bare(start):
             return LineFault.BARE
         return LineFault.TOO_LONG if len(start) > COMMAND_BYTES_MAX_EXTENDED else None
 
     def _keep_last_cr(self) -> None:
         self._data = b"\r" if self._data.endswith(b"\r", self._position) else b""
         self._position = 0
+
+
+def _has_bare(line: bytes) -> bool:
+    """True if a line without its CRLF has a CR, LF or NUL."""
+    for octet in line:  # noqa: SIM110 -- compiled, this is a loop in C
+        if octet == 0x0D or octet == 0x0A or octet == 0:
+            return True
+    return False
 
 
 def _command(line: bytes) -> Command:

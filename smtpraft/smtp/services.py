@@ -59,8 +59,6 @@ class Services:
     """True if the disk has too little space for a message. MAIL and the final dot are then answered with 452."""
     cut_off: Callable[[], bool] = lambda: False
     """True if `ready` has been false for longer than a failover takes. New connections are then greeted with 421."""
-    ready_cache_s: float = 0.0
-    """How long the fast path may rely on a favourable answer from `ready` and `full`."""
     level: Callable[[], int] = lambda: 1
     """The cluster's level, to compare with a `Feature`. It never falls."""
     record_refusal: Callable[[bytes], None] = lambda refusal: None
