@@ -229,30 +229,24 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     auth: str = ""
     """The user the client logged in as; "" = none."""
     dsn: DsnRequest | None = None
-    """May be set only from cluster level 2 on; see `commands`."""
     forwarded: Forwarded | None = None
-    """May be set only from cluster level 2 on."""
     held: str = ""
-    """Unless empty, the message is held until an operator releases it, and this is the reason that the queue shows.
-
-    May be set only from cluster level `Feature.QUARANTINE` on.
-    """
+    """Unless empty, the message is held until an operator releases it, and this is the reason that the queue shows."""
     trace: str = ""
-    """The id in our `Received:` line. This and the next fields may be set only from level `Feature.DETAILS` on."""
+    """The id in our `Received:` line."""
     tls: str = ""
     """The version and cipher of the client's TLS."""
     message_id: str = ""
     """The `Message-ID:` field; see `mail.messageid`. It and `tls` are replicated only if `trace` is set."""
     sender_results: str = ""
-    """As in `spf=pass dkim=none dmarc=fail`. This and `rules` may be set only from level `Feature.VERDICTS` on."""
+    """As in `spf=pass dkim=none dmarc=fail`."""
     rules: tuple[str, ...] = ()
     """The names of the rules that acted on the message."""
     fingerprint: bytes = b""
-    """Unless empty, a later message with this fingerprint is a repeat. May be set only from `Feature.REPEATS` on."""
+    """Unless empty, a later message with this fingerprint is a repeat."""
     provenance: Provenance | None = None
-    """Set whenever `dsn` is, from `Feature.PROVENANCE` on."""
+    """Set whenever `dsn` is."""
     summary: HeaderSummary = NO_SUMMARY
-    """May be set only from `Feature.AUTHORS` on."""
 
 
 class RecipientState(enum.StrEnum):
@@ -464,18 +458,17 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 
     `bounce` is the complete notification (header and body, with CRLF) about the failed and expired recipients. It is
     queued for the message's sender in the transaction that records the failure, unless that sender is null (RFC 5321
-    §6.1). If it is empty, the failure is recorded without a notification. From cluster level 2 on, `bounce` may also
+    §6.1). If it is empty, the failure is recorded without a notification. `bounce` may also
     report successful deliveries or, with `warns`, a delay. At most one delay warning is queued per message.
 
-    `bounce_recipients` get the notification in place of the sender, for example the members of an alias. They may be
-    set only from cluster level 3 on. With them, the failure of one of our own notifications can be reported too: that
+    `bounce_recipients` get the notification in place of the sender, for example the members of an alias.
+    With them, the failure of one of our own notifications can be reported too: that
     report is a double bounce.
 
     `is_own` says that the message is from a user or a trusted client, so that it is kept if its sender does not hear of
-    a failure (see `kept`). It may be set only from level `Feature.KEPT` on.
+    a failure (see `kept`).
 
-    `copy` needs a `bounce`, and level `Feature.COPIED_NOTICES`. `is_routine`, `is_no_reply` and `is_loop` need
-    `Feature.LOSS_KINDS`.
+    `copy` needs a `bounce`.
     """
 
     message: MessageId
