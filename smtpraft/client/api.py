@@ -129,7 +129,7 @@ class HttpResponse:
         text = self.error()
         if self.status == 404 and text == "not found":  # the node's words for an unknown route
             text = "this node does not know the request: if it runs an older release, upgrade it"
-        status = Exit.TEMPFAIL if self.code() == "older-release" else _STATUSES.get(self.status, Exit.UNAVAILABLE)
+        status = _STATUSES.get(self.status, Exit.UNAVAILABLE)
         return CommandError(status, f"{self.endpoint}: {text}")
 
 

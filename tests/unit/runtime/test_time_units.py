@@ -57,7 +57,9 @@ def test_the_document_gets_a_long_unit_only_when_all_nodes_can_read_it() -> None
     text = with_value("", "delivery.quarantine_expire_s", "30 days")
     assert with_document(Config(), text).delivery.quarantine_expire_s == 30 * DAY_S
     for later in (text, '[delivery]\nretry_s = [60, "2 hours"]', '[delivery]\nretry_s = "1min, 2 hours"'):
-        with pytest.raises(ConfigError, match=r"does not know the unit '(days|hours)'; write ms, s, min, h, d or w"):
+        with pytest.raises(
+            ConfigError, match=r"the unit '(days|hours)' needs level 9, .* or write ms, s, min, h, d or w"
+        ):
             with_document(Config(), later, level=held)
     assert with_document(Config(), text.replace("30 days", "30 D"), level=held) == with_document(Config(), text)
 
