@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from smtpraft.cli.queue import checked_text, filters_of, summary_lines
-from smtpraft.client.api import ApiClient, HttpResponse, Result, require_filters
+from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
 
@@ -97,14 +97,14 @@ def _trace_one(found: dict[str, Any], style: str) -> int:
 
 def _search(client: ApiClient, filters: dict[str, str], limit: int) -> dict[str, Any]:
     """Return the last page of a search, with the results and the silent nodes of all its pages."""
-
-    def filtered(answer: HttpResponse) -> Result:
-        page = answer.result({400: Exit.USAGE})
-        require_filters(answer, filters.keys() - {"q"})
-        return page
-
     found = client.pages(
-        "/v1/search", filters, "results", filtered, page_size=RESULTS_PER_REQUEST, limit=limit, linearizable=False
+        "/v1/search",
+        filters,
+        "results",
+        lambda answer: answer.result({400: Exit.USAGE}),
+        page_size=RESULTS_PER_REQUEST,
+        limit=limit,
+        linearizable=False,
     )
     pages = [page for page, _ in found]
     return pages[-1] | {

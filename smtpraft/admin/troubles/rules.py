@@ -599,6 +599,7 @@ def _readiness(facts: ClusterFacts) -> Iterator[TroubleView]:
         reported = {"filters"} if any(each.problem for each in condition.filters) else set()
         reported |= {"room", "not-draining", *(() if facts.has_quorum and node not in facts.abstaining else ["quorum"])}
         reported |= {"session", "progress"} if node in facts.stalled else set()
+        reported |= {"session"} if "level" in condition.not_ready else set()  # a node opens none below that level
         reported |= {"document"} if condition.document_problem else set()
         reported |= _CAUSED_BY_LAG if _behind_mb(facts, node) else set()
         reported |= {"quorum", *_CAUSED_BY_LAG} if _lacks_storing_majority(facts) else set()

@@ -26,7 +26,6 @@ class Site:
     client: SpoolClient
     hashing: Hashing
     now_ms: int = 1_800_000_000_000
-    level: int = LEVEL
     spared: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
@@ -39,7 +38,7 @@ class Site:
 
     def more_records(self) -> Records:
         """Return another node's view of the records."""
-        return Records(Node(self.bench), self.bench.machine, self.client, level=lambda: self.level)
+        return Records(Node(self.bench), self.bench.machine, self.client, level=lambda: LEVEL)
 
     def more_bans(self, records: Records) -> Bans:
         return Bans(records, now_ms=self.clock, is_exempt=self.spared.__contains__)

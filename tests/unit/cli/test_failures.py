@@ -17,8 +17,6 @@ import pytest
 
 from smtpraft.cli import main
 from smtpraft.cli.backups import snapshot
-from smtpraft.client.api import ApiClient
-from smtpraft.client.exits import CommandError
 
 
 @dataclass
@@ -102,16 +100,6 @@ def test_a_missing_answer_is_explained_by_its_cause(
     server.status, server.reply = 0, lambda: reply
     assert main(["status", "--endpoints", server.endpoint]) == 69
     assert cause in capsys.readouterr().err
-
-
-def test_a_filter_that_an_older_node_ignores_lists_nothing(server: Server) -> None:
-    client, page = ApiClient([server.endpoint]), {"messages": [{"id": "A"}], "next": None, "filtered": True}
-    server.reply = lambda: json.dumps(page).encode()
-    assert list(client.queue(None, {"state": "held"})) == [{"id": "A"}]
-    with pytest.raises(CommandError, match="cannot filter by user: upgrade that node"):
-        next(client.queue(None, {"state": "held", "user": "ann@example.org"}))
-    page["filters"] = ["state", "user"]
-    assert list(client.queue(None, {"state": "held", "user": "ann@example.org"})) == [{"id": "A"}]
 
 
 def test_a_report_has_no_address_login_or_quoted_text(server: Server, tmp_path: Path) -> None:

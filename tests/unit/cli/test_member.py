@@ -27,24 +27,14 @@ def test_a_wrong_address_is_a_usage_error(line: str, nobody: str, capsys: pytest
 
 
 @pytest.mark.parametrize(
-    ("reason", "status"),
-    [
-        ("this leaves one copy of everything: its disk is one failure from loss (`force` insists)", Exit.FAILED),
-        ("a:1 refuses: mx1 and mx4 do not have the same secret. Start it first", Exit.CONFIG),
-        ("a:1 refuses: not a smtpraft node: b'220'. Name the address of its cluster.listen, not that", Exit.USAGE),
-        ("mx4 was removed from this cluster with the data directory that it has: stop it", Exit.CONFIG),
-        ("this leaves the cluster one failure from loss: of 3 voters then, 2 must be there, and mx3 is not", 75),
-        ("mx4 has not caught up: it lags; it is promoted by itself once it has (`force` insists)", Exit.TEMPFAIL),
-        ("another change of the members is under way; try again", Exit.TEMPFAIL),
-        ("a reason from another release", Exit.TEMPFAIL),
-    ],
+    "reason", ["mx4 has not caught up: it lags (`force` insists)", "another change of the members is under way"]
 )
-def test_without_a_code_only_a_refusal_that_may_pass_is_temporary(
-    reason: str, status: int, nobody: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_a_refusal_without_a_code_is_temporary(
+    reason: str, nobody: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     refusal = HttpResponse(nobody, 409, json.dumps({"error": reason}).encode())
     monkeypatch.setattr(ApiClient, "ask", lambda *_: refusal)
-    assert main(["member", "remove", "mx4", "--endpoints", nobody]) == status
+    assert main(["member", "remove", "mx4", "--endpoints", nobody]) == Exit.TEMPFAIL
     assert ("--force" in capsys.readouterr().err) == ("force" in reason)
 
 

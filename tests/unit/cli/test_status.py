@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from smtpraft.cli import status
-from smtpraft.client.api import Json
+from smtpraft.client.api import ApiClient, Json
 
 RELEASED = "ENDPOINT NODE VERSION ROLE LEADER TERM LAST COMMIT APPLIED LEASE QUEUE COMPILED ENCRYPTED"
 ASKED: Json = {"node_id": "b", "peers": {"a": {"reachable": True, "encrypted": True}, "c": {"reachable": False}}}
@@ -55,6 +55,7 @@ def test_without_destinations_there_is_no_table() -> None:
         assert status._destination_lines(overview) == []
 
 
-def test_a_node_whose_overview_fails_is_not_called_healthy() -> None:
-    said = list(status._trouble_lines([("here:1", ASKED)], [(ASKED, {})]))
+def test_a_node_whose_overview_fails_is_not_called_healthy(nobody: str) -> None:
+    found = [(nobody, ASKED)]
+    said = list(status._trouble_lines(found, status._overviews(ApiClient([nobody]), found)))
     assert said == ["smtpraft: the health of b is unknown: it gave no overview. See its log"]
