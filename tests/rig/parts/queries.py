@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
 
-from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.network.member_queries import MemberQueries
 from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, FRAME_ASK, Arguments, Declined, Requests
 from smtpraft.fastlog import FRAME_HEADER_BYTES, FrameDecoder
@@ -18,10 +16,9 @@ from smtpraft.types import NodeId
 
 
 class QueryNetwork:
-    """`level` is the protocol version of all connections."""
+    """The members, and which of them fail."""
 
-    def __init__(self, level: int = LEVEL) -> None:
-        self.level = level
+    def __init__(self) -> None:
         self.members: dict[NodeId, QueryMember] = {}
         self.down: set[str] = set()
         self.silent: set[str] = set()
@@ -43,7 +40,7 @@ class QueryMember(MemberQueries):
 
     def who(self, peer: NodeId) -> object:
         is_up = peer in self._wires.members and peer not in self._wires.down
-        return SimpleNamespace(version=self._wires.level) if is_up else None
+        return object() if is_up else None
 
     def send_control(self, peer: NodeId, frame: bytes) -> bool:
         assert len(frame) <= FRAME_HEADER_BYTES + ANSWER_BYTES_MAX
