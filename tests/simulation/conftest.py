@@ -17,11 +17,11 @@ def calm(tmp_path):
     """Return a function that starts a cluster with the default timeouts, and returns it, its leader and the others."""
     worlds = []
 
-    def start(seed=0, *, nodes=3):
+    def start(seed=0, *, nodes=3, **chosen):
         if worlds:
             worlds.pop().close()
         plan = Plan.draw(seed, nodes=nodes, only=frozenset())
-        plan = replace(plan, tick_us=10 * MS, election_ticks=15, heartbeat_ticks=5, lease_reads=False)
+        plan = replace(plan, tick_us=10 * MS, election_ticks=15, heartbeat_ticks=5, lease_reads=False, **chosen)
         directory = tmp_path / str(seed)
         directory.mkdir()
         worlds.append(world := World(plan, str(directory)))

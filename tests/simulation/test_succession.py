@@ -79,7 +79,8 @@ def successor_after(world, leader, followers, reason):
     some_quick([case for case in itertools.product(REASONS, UNWILLING, (0, 1)) if case[:2] not in NO_MAJORITY], 13),
 )
 def test_the_willing_voter_takes_over(calm, reason, kind, place):
-    world, leader, followers = calm()
+    needs_its_vote = (reason, kind) == ("full", "abstains")  # so the leader's segment must have room for the vote
+    world, leader, followers = calm(segment_bytes=1024 * 1024) if needs_its_vote else calm()
     make_unwilling(unwilling := followers[place], kind)
     successor = successor_after(world, leader, followers, reason)
     assert successor is not None

@@ -14,6 +14,7 @@ from .bank_distance import DISTANCE
 from .bank_erasing import ERASING
 from .bank_keys import KEYS
 from .bank_lane import LANE
+from .bank_levels import LEVELS
 from .bank_service import SERVICE
 from .bank_sick import FORBIDDING, SICK
 from .bug import Bug
@@ -596,4 +597,5 @@ BANK: Final = (
     *FORBIDDING,
     *KEYS,
     *ERASING,
+    *LEVELS,
 )

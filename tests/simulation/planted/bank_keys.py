@@ -12,12 +12,6 @@ _bug = partial(Bug, needs="keys")
 KEYS: Final = (
     _bug("no fingerprint is stored", "spool/database/fingerprints.py", "if self._unwritten:", "if False:"),
     _bug(
-        "the fast path proposes mail with a key",
-        "smtp/checks/idempotency.py",
-        "limits.may_have_key = False",
-        "limits.may_have_key = True",
-    ),
-    _bug(
         "the same key makes a repeat",
         "smtp/checks/idempotency.py",
         "envelope.fingerprint = fingerprint_of(given, blocks, steps_max)",

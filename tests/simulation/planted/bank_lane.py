@@ -1,4 +1,4 @@
-"""Bugs on the fast path: the compiled front, lane, round and ledger, and the pipeline of deliveries."""
+"""Bugs on the fast path: the reply at commit, the compiled lane, round and ledger, and the pipeline of deliveries."""
 
 from __future__ import annotations
 
@@ -6,85 +6,42 @@ from typing import Final
 
 from .bug import Bug
 
-_FRONT: Final = "smtp/fastpath/_front.pyx"
-_CONTENT: Final = "smtp/fastpath/_content.pxi"
-_PAYLOAD: Final = "smtp/fastpath/_payload.pxi"
+_CLIENT: Final = "spool/client.py"
 _LANE: Final = "cluster/commands/lane.py"
 _ROUND: Final = "cluster/replication/_fastready.pyx"
 _LEDGER: Final = "spool/_fastapply.pyx"
 _PIPELINE: Final = "delivery/couriers/pipeline.py"
 
 LANE: Final = (
-    # The front of a session.
+    # The reply at commit.
     Bug(
-        "the front says 250 when it proposes",
-        _FRONT,
-        "        self._dot_at = monotonic()\n",
-        '        self._say(b"250 2.0.0 Ok\\r\\n", 14)\n        self._dot_at = monotonic()\n',
+        "the 250 is sent when the message is proposed",
+        _CLIENT,
+        "        self._node.propose(command, mail.answered, deadline_s=mail.deadline_s, foreseen=mail.committed)\n",
+        "        self._node.propose(command, lambda *_: None, deadline_s=mail.deadline_s, foreseen=mail.committed)\n"
+        "        mail.done(id_of_entry(1), None)\n",
         needs="mail",
     ),
     Bug(
         "the 250 names the entry before the message's",
-        _PAYLOAD,
-        "        self._index = index\n",
-        "        self._index = index\n        write_id(reply + 24, index - 1)\n",
+        _CLIENT,
+        "        return id_of_entry(index)\n",
+        "        return id_of_entry(index - 1)\n",
         needs="mail",
     ),
     Bug(
-        "a message keeps the recipients of the one before it",
-        _FRONT,
-        "        self._recipients = []\n",
-        "        self._recipients = list(self._recipients or ())\n",
-        needs="mail",
-    ),
-    Bug(
-        "a message keeps the sender of the one before it",
-        _FRONT,
-        "        self._sender = line[11 : 10 + path - 1]\n",
-        "        if self._sender is None:\n            self._sender = line[11 : 10 + path - 1]\n",
-        needs="mail",
-    ),
-    Bug(
-        "a client that hangs up has ended its message",
-        _FRONT,
-        '        if self._stage != IDLE:\n            self._fall_back(b"")\n        return',
-        "        if self._stage == CONTENT and self._text.size() and self._text.line:\n            self._hand_over()\n"
-        '        if self._stage != IDLE:\n            self._fall_back(b"")\n        return',
-        needs="mail",
-    ),
-    Bug(
-        "a message that the lane declines loses its content",
-        _FRONT,
-        "        if not front._lane.propose(message):\n",
-        "        text.drop()\n        if not front._lane.propose(message):\n",
-        needs="mail",
-    ),
-    Bug(
-        "the rules are given the first recipient alone",
-        _FRONT,
-        "        for each in self._recipients:\n",
-        "        for each in self._recipients[:1]:\n",
-        needs="mail",
-    ),
-    Bug(
-        "content goes back to the rules with its dots unstuffed",
-        _CONTENT,
-        'return text.replace(b"\\r\\n.", b"\\r\\n..") + ',
-        "return text + ",
-        needs="mail",
-    ),
-    Bug(
-        "a chunk loses the dot that begins a line",
-        _CONTENT,
-        "            if event == SCAN_DOT:\n                self.line = 0\n",
-        "            if event == SCAN_DOT:\n                self.line = 0\n                done += 1\n",
+        "the queue is given the first recipient alone",
+        _CLIENT,
+        "        header = commands.accept_header(self.envelope)\n",
+        "        header = commands.accept_header(self.envelope)\n"
+        "        header = replace(header, recipients=header.recipients[:1])\n",
         needs="mail",
     ),
     Bug(
         "delivery from the commit on skips the first octet of the body",
-        _PAYLOAD,
-        "BodyPart(self._index << fmt.ORDINAL_BITS, self._body_offset, self._body_bytes)",
-        "BodyPart(self._index << fmt.ORDINAL_BITS, self._body_offset + 1, self._body_bytes - 1)",
+        _CLIENT,
+        "queue.now_ms(), self._body_offset, self._body_bytes",
+        "queue.now_ms(), self._body_offset + 1, self._body_bytes - 1",
         needs="mail",
     ),
     # The lane.
