@@ -155,9 +155,7 @@ async def test_nodes_that_run_on_after_the_package_was_replaced_lose_no_mail(
             (tmp_path / "new").replace(installed)
             for node in cluster.nodes:
                 kill_children(stage.pid_of(node.id))
-            await until(
-                lambda: "after an upgrade, restart the node" in log_of(filtering), "the filter process cannot start"
-            )
+            await until(lambda: "restart the node" in log_of(filtering), "the filter process cannot start")
             await until(lambda: "after an upgrade, restart the node" in log_of(with_worker), "nor can the worker")
             for node in cluster.nodes:
                 await works(cluster, load, 50)

@@ -36,15 +36,13 @@ def read_state(node: DemoNode) -> dict[str, Rows]:
     try:
         cursor = connection.cursor()
         cursor.execute("BEGIN")
-        rows = {"meta": list(cursor.execute(f"SELECT {_META} FROM meta"))}  # noqa: S608
         there = {name for (name,) in cursor.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
-        for (
-            table,
-            order,
-        ) in _TABLES.items():  # a database that an older release made gets the last ones when they are needed
-            rows[table] = []
-            if table in there:
-                rows[table] = list(cursor.execute(f"SELECT * FROM {table} ORDER BY {order}"))  # noqa: S608
+        # Below level 5, a database gets some tables only when it needs them.
+        rows: dict[str, Rows] = {table: [] for table in _TABLES}
+        for table in there & _TABLES.keys():
+            rows[table] = list(cursor.execute(f"SELECT * FROM {table} ORDER BY {_TABLES[table]}"))  # noqa: S608
+        # Last, so that `difference` names the row that differs, and not the digest that follows from it.
+        rows["meta"] = list(cursor.execute(f"SELECT {_META} FROM meta"))  # noqa: S608
         return rows
     finally:
         connection.close()
