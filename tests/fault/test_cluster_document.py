@@ -94,7 +94,6 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
             write_files(node, key, "a.example")
         third.configure(smtp={"max_inflight_bytes": 60_000_000})
         await cluster.start()
-        await until(lambda: first.status()["level"] >= 4)
         assert (await first.socket_api("/v1/config/adopt", {"text": document("a.example")}))["behind"] == []
         await third.send(BOB, "ann@a.example", LETTER)
         await first.socket_api("/v1/users/add", {"name": "ann@a.example"})
@@ -177,7 +176,6 @@ async def test_no_node_judges_by_stale_settings_between_adopt_and_detach(directo
         for node in cluster.nodes:
             write_files(node, key, "a.example", *["b.example"] * (node is second))
         await cluster.start()
-        await until(lambda: first.status()["level"] >= 4)
         assert (await first.socket_api("/v1/config", {"text": text}, 409))["code"] == "not-adopted"
         assert "smtp.local_domains differs: node-2" in await refusal(first, "config/adopt", text=text)
         write_files(second, key, "a.example", password="another")
@@ -239,7 +237,6 @@ async def test_defaults_never_stand_in_for_the_document(directory: Path) -> None
         for node in cluster.nodes:
             write_files(node, key, "a.example")
         await cluster.start()
-        await until(lambda: first.status()["level"] >= 4)
         await first.socket_api("/v1/config/adopt", {"text": text})
         await third.send(BOB, "ann@far.example", LETTER)
 

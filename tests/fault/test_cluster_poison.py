@@ -65,7 +65,6 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
         await cluster.start()
         victim = await cluster.leader()
         survivor, _ = others = cluster.others(victim)
-        await until(lambda: survivor.status()["level"] >= 3, "the level rises")
         pids = {node.id: node.process.pid for node in cluster.nodes}
 
         async def is_held() -> bool:

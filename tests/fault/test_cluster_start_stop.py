@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cluster.base.level import LEVEL
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import LIMIT_S, until
@@ -23,10 +22,9 @@ def workers_of(pid: int) -> list[int]:
     return [int(child) for child in children if "node.worker" in Path(f"/proc/{child}/cmdline").read_text()]
 
 
-async def test_a_worker_knows_the_level_while_another_is_still_starting(directory: Path) -> None:
+async def test_a_worker_accepts_mail_while_another_is_still_starting(directory: Path) -> None:
     async with Stage(directory, count=1, settings=PATIENT) as stage:
         (node,) = stage.cluster.nodes
-        await until(lambda: (node.status() or {}).get("level") == LEVEL, "the level has risen")
         stage.terminate(node)
         assert node.process is not None
         assert await asyncio.to_thread(node.process.wait, LIMIT_S) == 0

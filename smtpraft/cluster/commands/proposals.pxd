@@ -33,7 +33,6 @@ cdef class Proposals:
     cdef public dict _certain
     cdef public object session
     cdef public Lane lane
-    cdef public bint _ordered_in_lane
     cdef public Py_ssize_t failed_count
     cdef public double behind_wait_s
     cdef public double _applied_at

@@ -148,7 +148,6 @@ class Proposals:
         """This node's open session according to the applied log; 0 if there is none."""
         self.lane = Lane(self, self._predicted, clock)
         """The fast path. It holds its commands until they commit or `_take_over` moves them here."""
-        self._ordered_in_lane = False  # True while a command from `propose_in_lane` may still be unsent
         self.failed_count = 0
         """The number of proposals that ended with an error."""
         self.behind_wait_s = 0.0
@@ -212,7 +211,7 @@ class Proposals:
         """
         if (pending_bytes := self.pending_bytes) and pending_bytes + len(command) > self._max_pending_bytes:
             raise NotReplicated(f"{pending_bytes} bytes of commands wait for a majority already")
-        if self._ordered_in_lane:
+        if self.lane.has_some:
             self._take_over()  # keep the order: `take` sends the fast path's commands last
         proposal = Proposal(
             command,
@@ -237,10 +236,7 @@ class Proposals:
 
         The fast path does not check deadlines: `sweep` takes its commands over after `ASK_AFTER_S`.
         """
-        if deadline_s < ASK_AFTER_S or not self.lane.submit(command, done, predicted, deadline_s):
-            return False
-        self._ordered_in_lane = True
-        return True
+        return deadline_s >= ASK_AFTER_S and self.lane.submit(command, done, predicted, deadline_s)
 
     def number_for_lane(self, lane_bytes: int) -> int:
         """Return the next seq, or 0 to refuse the command. `lane_bytes` is the lane's size including that command."""
@@ -304,7 +300,6 @@ class Proposals:
         if self.lane.has_some:
             payloads += self.lane.hand_out(self.session, done_below, now, PROPOSE_BATCH_BYTES - size_bytes)
         self.has_more = bool(outbox) or self.lane.has_some
-        self._ordered_in_lane &= self.has_more
         if self._mark_wanted:
             payloads.append(self._mark(now))
         return payloads
@@ -538,7 +533,6 @@ class Proposals:
 
     def _take_over(self) -> None:
         """Move all commands from the fast path here, as if they had been passed to `propose`."""
-        self._ordered_in_lane = False
         given = self.lane.give_back()
         if not given:
             return

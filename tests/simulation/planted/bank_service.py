@@ -156,7 +156,7 @@ SERVICE: Final = (
     Bug(
         "ready for ever after the first majority",
         _VIEW,
-        "return self._had_quorum and self.is_ready()",
+        "return self._had_quorum and self._had_quorum_recently()",
         "return self._had_quorum",
         needs="readiness partition",
     ),

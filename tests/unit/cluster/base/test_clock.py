@@ -75,7 +75,7 @@ def test_an_old_entry_does_not_set_the_clock_back(machine):
 
 
 def test_a_jump_of_the_timestamps_does_not_age_earlier_entries(machine):
-    """A leader of the release before trusts its wall clock."""
+    """A leader has trusted its wall clock."""
     clock = machine.clock()
     clock.heard(NOON)
     machine.live(1000)
