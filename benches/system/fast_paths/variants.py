@@ -23,10 +23,7 @@ class Switch(NamedTuple):
 
 
 SWITCHES: Final = {
-    "lane": [
-        Switch("node/mail.py", "self.smtp.use_lane(self._node.lane, self._client)", "pass"),
-        Switch("cluster/node.py", "and proposals.propose_in_lane(", "and False and proposals.propose_in_lane("),
-    ],
+    "lane": [Switch("cluster/node.py", "and proposals.propose_in_lane(", "and False and proposals.propose_in_lane(")],
     "fastwal": [Switch("storage/_fastwal")],
     "fastapply": [Switch("spool/_fastapply")],
     "fastready": [Switch("cluster/replication/_fastready")],
