@@ -75,7 +75,7 @@ DSN: Final = (
     b" notify=never",
     b" orcpt=x;" + b"o" * 300,
 )
-"""Parameters of RCPT that the front takes."""
+"""The usual parameters of RCPT."""
 UNUSUAL_DSN: Final = (
     b" NOTIFY=success,DELAY",
     b" NOTIFY=NEVER,DELAY",

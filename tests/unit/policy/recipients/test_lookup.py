@@ -310,7 +310,7 @@ async def test_nodes_that_create_the_srs_key_concurrently_get_the_same_one(recor
 @pytest.mark.parametrize("setting", ["auto", "known", "any"])
 @pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "relay", "discard", ""])
 async def test_a_plain_mailbox_is_found_as_itself(records: Records, kept: str, setting: str) -> None:
-    """The front of a session takes such an address without `find`. `BookRig.found` compares the two."""
+    """A worker takes such an address without `find`. `BookRig.found` compares the two."""
     rig = BookRig(records, Store(kept, ("anna@example.org", "carl@example.org")), recipients=setting)
     names = ("anna", "Anna", "anna+x", "carl", "dora", "sales", "sales+x", "postmaster", "abuse")
     addresses = [f"{name}@{domain}" for name in names for domain in ("example.org", "Example.com", "mx.example.org")]

@@ -74,7 +74,7 @@ def decoded(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
 
 @contextmanager
 def writing_as_0_6_0(cluster: Cluster) -> Iterator[None]:
-    """`tests/ops/test_search.py` runs the release itself."""
+    """Write the history without the index of parent domains."""
     for member in cluster.members.values():
         member.restart()
     with pytest.MonkeyPatch.context() as patch:
