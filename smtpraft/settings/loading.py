@@ -38,7 +38,7 @@ from smtpraft.config import (
     parse_listener,
     with_service,
 )
-from smtpraft.control.program_routes import check_level
+from smtpraft.control.route_levels import check_level
 from smtpraft.delivery.routes import Routes
 from smtpraft.features import Feature, too_early
 from smtpraft.policy.logins.users_setting import parse_users

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 from smtpraft.config import Config, ConfigError
 from smtpraft.control.document import DocumentRefused
 from smtpraft.control.keys import DkimKeys
-from smtpraft.control.program_routes import check_level, level_needed
 from smtpraft.control.revisions import Revisions
+from smtpraft.control.route_levels import check_level, level_needed
 from smtpraft.control.secrets import Secrets
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.errors import SmtpRaftError
