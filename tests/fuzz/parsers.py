@@ -38,7 +38,6 @@ from smtpraft.delivery.smtp.channel import MalformedReply, ReplyParser
 from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.delivery.tls import dane
 from smtpraft.delivery.tls.failure import TlsFailed
-from smtpraft.features import Feature
 from smtpraft.policy.filters.interface import FilteredMail, FilterFailed
 from smtpraft.policy.filters.milter import protocol as milter
 from smtpraft.policy.filters.milter.draft import HeaderTooLarge, MessageDraft
@@ -620,13 +619,13 @@ PARSERS: Final[dict[str, Parser]] = {
     ),
     # ---- the key against repeats ----
     "fingerprint for any text": Parser(
-        lambda text: fingerprint_of(b"", [b"Idempotency-Key: 1" + text], Feature.ANY_TEXT),
+        lambda text: fingerprint_of(b"", [b"Idempotency-Key: 1" + text]),
         30_000,
         _each("…; any-text\r\n", "; any-text\r\n…", "; any-text\r\nSubject:…\r\n\r\n"),
         _each("a", " ", ";", "; any-text", "\r\n ", "Subject: a\r\n", "Idempotency-Key:\r\n"),
     ),
     "fingerprint": Parser(
-        lambda text: fingerprint_of(b"", [b"Idempotency-Key: 1\r\n" + text], Feature.ANY_TEXT),
+        lambda text: fingerprint_of(b"", [b"Idempotency-Key: 1\r\n" + text]),
         30_000,
         _each("…", "Content-Type: multipart/a…\r\n", "Content-Type: multipart/a; boundary=b\r\n\r\n--b\r\n…"),
         _each(
