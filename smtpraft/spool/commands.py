@@ -52,8 +52,7 @@ has one of its fields, and so are versions 7, 8 and 9.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
 level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3, version 5 from level 4, and so on.
 
-The compiled fast path also writes and reads ACCEPT, and reads OUTCOMES, in the versions that are named in
-`_formats.pxd`.
+The compiled fast path also reads ACCEPT and OUTCOMES, in the versions that are named in `_formats.pxd`.
 """
 
 from __future__ import annotations
