@@ -11,6 +11,8 @@ from typing import Final, Self
 
 DISCARD_REPLY: Final = "discarded"
 """The stored reply of a `discard:` route. A server's reply begins with its code."""
+SUPPRESSED_REPLY: Final = "not sent, because the address is on the list suppressed"
+"""The stored reply of a suppressed recipient. The feed recognises it, so it must not change."""
 
 
 class End(enum.StrEnum):

@@ -33,6 +33,8 @@ ALLOW: Final = "allow"
 BLOCK_FROM: Final = "block:from"
 """Blocks by the `From:` field. No other list's name has a colon, so no list of an operator can have this effect."""
 BUILT_IN: Final = (ALLOW, BLOCK, BLOCK_FROM)
+SUPPRESSED: Final = "suppressed"
+"""An ordinary list, unless `delivery.suppress_s` is set: see `suppression.py`."""
 ENTRY_BYTES_MAX: Final = 512
 
 ListChange = tuple[str, bool]
