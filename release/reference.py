@@ -51,6 +51,8 @@ def shown(value: object) -> str:
             return json.dumps(value, ensure_ascii=False)
         case list():
             return f"[{', '.join(map(shown, value))}]"
+        case dict() if not value:
+            return "{}"
     raise TypeError(f"{value!r}")
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Final, Protocol
 
 from msgspec import Struct
@@ -23,6 +23,9 @@ FIRST_S: Final = 1.0
 KEEP_S: Final = 60.0
 KEYS_BYTES_MAX: Final = 8 * 1024  # of names and fingerprints in one answer
 TEXT_MAX: Final = 255
+
+SourceRow = tuple[str, bool, bool]
+"""The fields of a `SourceView`."""
 
 
 class IdentityNode(Members, Protocol):
@@ -44,7 +47,8 @@ class IdentityReport(Struct, omit_defaults=True):
     hostname: str
     keys: dict[str, str] | None = None
     digest: str | None = None
-    sources: list[tuple[str, bool, bool]] | None = None
+    sources: list[SourceRow] | None = None
+    named_sources: list[tuple[str, str, Sequence[SourceRow]]] = []
 
 
 IDENTITY: Final = Query("identity", IdentityRequest, IdentityReport, timeout_s=2.0)
@@ -54,8 +58,16 @@ class SourceView(Struct):
     """An address from which a member connects to other domains' mail servers."""
 
     address: str
-    is_configured: Annotated[bool, doc("True if `delivery.source_address` names it; false if the kernel chooses it.")]
+    is_configured: Annotated[bool, doc("True if a setting names it; false if the kernel chooses it.")]
     is_present: Annotated[bool, doc("False if the member's machine does not have it.")]
+
+
+class NamedSourceView(Struct):
+    """An entry of a member's `delivery.sources`."""
+
+    name: str
+    hostname: Annotated[str, doc("The name in EHLO.")]
+    addresses: list[SourceView]
 
 
 class MemberIdentityView(Struct):
@@ -71,6 +83,7 @@ class MemberIdentityView(Struct):
     ]
     digest: Annotated[str | None, doc("A fingerprint of all its keys.")]
     sources: Annotated[list[SourceView] | None, doc("Null if the member did not respond.")]
+    named_sources: Annotated[list[NamedSourceView], doc("The sources that it has for routes with a `source`.")]
 
 
 class IdentitiesView(Struct):
@@ -91,14 +104,16 @@ class Identities(Handlers):
         *,
         hostname: Callable[[], str],
         keys: Callable[[], Mapping[str, str]],
-        sources: Callable[[], Iterable[tuple[str, bool, bool]]] = tuple,
+        sources: Callable[[], Iterable[SourceRow]] = tuple,
+        named_sources: Callable[[], Iterable[tuple[str, str, Sequence[SourceRow]]]] = tuple,
     ) -> None:
         """`keys` returns the TXT records of this node's public keys, by name. It is called on a thread.
 
-        `sources` returns the fields of each `SourceView`.
+        `sources` returns the fields of each `SourceView`, and `named_sources` those of each `NamedSourceView`.
         """
         self._node = node
         self._sources = sources
+        self._named_sources = named_sources
         self._hostname = hostname
         self._keys = keys
         self._names: dict[NodeId, str] = {}
@@ -110,7 +125,10 @@ class Identities(Handlers):
 
     async def _report(self, request: IdentityRequest) -> IdentityReport:
         keys = fingerprints(await asyncio.to_thread(self._keys)) if request.keys else {}
-        return IdentityReport(self._hostname(), **keys, sources=list(self._sources()) if request.sources else None)
+        report = IdentityReport(self._hostname(), **keys)
+        if request.sources:
+            report.sources, report.named_sources = list(self._sources()), list(self._named_sources())
+        return report
 
     async def keep(self) -> None:
         """Refresh the members' hostnames periodically, until cancelled."""
@@ -147,6 +165,10 @@ class Identities(Handlers):
                     keys=report.keys,
                     digest=report.digest,
                     sources=None if report.sources is None else [SourceView(*row) for row in report.sources],
+                    named_sources=[
+                        NamedSourceView(name, hostname, [SourceView(*row) for row in rows])
+                        for name, hostname, rows in report.named_sources
+                    ],
                 )
             )
         return IdentitiesView(nodes, dict(await asyncio.to_thread(self._keys)))

@@ -111,6 +111,8 @@ def plain(value: object) -> Any:
     """Return `value` with each struct as a dict of the fields that differ from their defaults."""
     if isinstance(value, list | tuple):
         return [plain(item) for item in value]
+    if isinstance(value, dict):
+        return {key: plain(item) for key, item in value.items()}
     if not isinstance(value, msgspec.Struct):
         return value
     defaults = dict(zip(reversed(value.__struct_fields__), reversed(value.__struct_defaults__), strict=False))

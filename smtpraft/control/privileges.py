@@ -45,7 +45,7 @@ SOCKET_SETTINGS: Final = {
     "delivery.mailbox_copies_s": "it decides whether delivered mail stays on the nodes' disks",
 }
 TOKEN_ROUTE_FIELDS: Final = frozenset(
-    {"domain", "sender", "to", "tls", "tls_fingerprints", "send_as", "defer_replies", "return_path"}
+    {"domain", "sender", "to", "tls", "tls_fingerprints", "send_as", "defer_replies", "return_path", "source"}
 )
 """A route that sets any other field needs the socket as a whole: its servers, its TLS and its token endpoint decide who
 gets a password or a token."""

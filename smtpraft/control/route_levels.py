@@ -28,3 +28,7 @@ def _features(route: RouteSettings) -> Iterator[tuple[str, int]]:
         yield "a URL with a query", Feature.URL_QUERIES
     if route.return_path:
         yield "return_path", Feature.RETURN_PATHS
+    if route.source:
+        yield "source", Feature.SOURCES
+    if route.sender.endswith("@"):
+        yield "a sender without a domain", Feature.SOURCES

@@ -13,6 +13,7 @@ from smtpraft.delivery.outcomes import Outbox
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.schedule.schedule import Schedule
+from smtpraft.delivery.smtp.source import BIND
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
@@ -62,8 +63,9 @@ class Outages:
         outage = queue.outage
         assert outage is not None
         now = asyncio.get_running_loop().time()
+        is_expected = bool(queue.destination.source) and outage.answer.command == BIND  # a source is on some nodes only
         log.log(
-            logging.WARNING if outage.probes == 1 else logging.INFO,
+            logging.WARNING if outage.probes == 1 and not is_expected else logging.INFO,
             "destination down destination=%s for_s=%.0f probe_in_s=%.1f reason=%r",
             queue.destination,
             now - outage.since,

@@ -579,7 +579,7 @@ class _Lines:
             elif "=" in line:
                 key = line.partition("=")[0].strip().strip("\"'")
                 section, _, inner = key.partition(".")
-                places += [(key, None), (section, inner)] if current is None else [(current, key)]
+                places += [(key, None), (section, inner)] if current is None else [(current, key), (current, section)]
             for place in places:
                 self._first.setdefault(place, number)
 

@@ -31,19 +31,20 @@ def trust_warning(settings: DeliverySettings) -> str | None:
 
 
 def source_problems(settings: DeliverySettings) -> list[str]:
-    """Return an error message for each address in `delivery.source_address` that this machine does not have.
+    """Return an error message for each configured source address that this machine does not have.
 
     A node starts all the same: the cluster needs its vote, and the address may still come up.
     """
     problems = []
-    for text in settings.source_address:
+    named = [(f"sources.{name}", text) for name, source in settings.sources.items() for text in source.addresses]
+    for setting, text in [*(("source_address", text) for text in settings.source_address), *named]:
         try:
             address = ipaddress.ip_address(text)
         except ValueError:
             continue  # reported by `find_problems`
         if not is_local(str(address)):
             problems.append(
-                f"delivery.source_address: this machine does not have the address {address}, so mail that needs it "
+                f"delivery.{setting}: this machine does not have the address {address}, so mail that needs it "
                 "waits, or leaves by another node; write one that `ip address` lists (behind NAT the private "
                 "one), or leave the setting out"
             )

@@ -7,7 +7,7 @@ import ipaddress
 import json
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -16,6 +16,9 @@ from smtpraft.config import (
     ACME_NAMES_MAX,
     LETS_ENCRYPT,
     SETTINGS,
+    SOURCE_NAME,
+    SOURCE_NAME_RULE,
+    SOURCES_MAX,
     Config,
     TlsSettings,
     configured_filters,
@@ -24,7 +27,7 @@ from smtpraft.config import (
     parse_listener,
     parse_nameserver,
 )
-from smtpraft.protocols.mail.mailbox import TAG_DELIMITERS_ALLOWED, dns_name
+from smtpraft.protocols.mail.mailbox import TAG_DELIMITERS_ALLOWED, canonical_domain, dns_name
 from smtpraft.protocols.tls.groups import group_problem
 from smtpraft.runtime.addresses import parse_address
 from smtpraft.settings.values import must_be_one_of
@@ -158,19 +161,37 @@ def _sender_check_problems(config: Config) -> Iterator[str]:
 
 
 def _source_problems(config: Config) -> Iterator[str]:
+    sources = config.delivery.sources
+    yield from _source_address_problems("delivery.source_address", config.delivery.source_address)
+    if len(sources) > SOURCES_MAX:
+        yield f"delivery.sources: a node may have at most {SOURCES_MAX} sources"
+        return
+    for name, source in sources.items():
+        if not SOURCE_NAME.fullmatch(name):
+            yield f"delivery.sources: the name {name!r} must have {SOURCE_NAME_RULE}"
+            continue
+        setting, hostname = f"delivery.sources.{name}", dns_name(source.hostname)
+        if "." not in hostname or hostname.rpartition(".")[2].isdigit():
+            yield f"{setting}: hostname {source.hostname!r} must be a full name in DNS, such as bulk1.example.org"
+        elif hostname == canonical_domain(config.smtp.hostname):
+            yield f"{setting}: hostname {source.hostname!r} is smtp.hostname; give the source a name of its own"
+        yield from _source_address_problems(setting, source.addresses)
+
+
+def _source_address_problems(setting: str, texts: Sequence[str]) -> Iterator[str]:
     versions = []
-    for text in config.delivery.source_address:
+    for text in texts:
         try:
             address = ipaddress.ip_address(text)
         except ValueError:
-            yield f"delivery.source_address: {text!r} is not an IP address; write it as in '192.0.2.1' or '2001:db8::1'"
+            yield f"{setting}: {text!r} is not an IP address; write it as in '192.0.2.1' or '2001:db8::1'"
             continue
         is_special = address.is_unspecified or address.is_multicast or address.is_link_local or address.is_reserved
         if is_special and not address.is_loopback:
-            yield f"delivery.source_address: mail cannot leave from {text}; write an address of this machine"
+            yield f"{setting}: mail cannot leave from {text}; write an address of this machine"
         versions.append(address.version)
     if len(versions) > len(set(versions)):
-        yield _problem(config, "delivery.source_address", "must have at most one IPv4 and one IPv6 address")
+        yield f"{setting} = {json.dumps(texts, ensure_ascii=False)}: must have at most one IPv4 and one IPv6 address"
 
 
 def _listener_problems(config: Config) -> Iterator[str]:

@@ -24,6 +24,7 @@ from smtpraft.config import (
     LimitSettings,
     RouteSettings,
     RuleSettings,
+    SourceSettings,
 )
 from smtpraft.policy.rules.form import LIMITS, RULES_MAX, SKIP_NOTHING, TOO_MANY
 from smtpraft.protocols.mail.programurl import shown_url, with_shown_urls
@@ -59,6 +60,8 @@ def value_of(name: str, given: object, kind: object) -> object:
         return _text(name, given)
     if kind == list[RuleSettings]:
         return _rules(_items(given))
+    if kind == dict[str, SourceSettings]:
+        return _sources(given)
     read: Callable[[object], object] = partial(_text, name)
     if kind == list[float]:
         read = partial(_number, name, whole=False)
@@ -283,6 +286,27 @@ def _limit(given: object) -> dict[str, object]:
 
 
 _LIMIT: Final = 'write { domain = "example.org", connections = 2, messages_per_minute = 60 }'
+
+
+def _sources(given: object) -> dict[str, object]:
+    if isinstance(given, str) and given.lstrip().startswith("{"):  # from a variable
+        given = _items(f"[{given.strip()}]")[0]
+    if not isinstance(given, Mapping):
+        raise ValueError(f"must be a table of sources: {_SOURCE}")
+    sources: dict[str, object] = {}
+    for name, entry in given.items():
+        if not isinstance(entry, Mapping):
+            raise ValueError(f"{name!r} is not a source: {_SOURCE}")
+        if unknown := [key for key in entry if key not in SourceSettings.__struct_fields__]:
+            raise ValueError(f"{name!r}: `{unknown[0]}` is not a known key: {_SOURCE}")
+        addresses = _items(entry.get("addresses", []))
+        if not (_is_text(entry.get("hostname")) and addresses and all(map(_is_text, addresses))):
+            raise ValueError(f"{name!r} needs a hostname and addresses, as text: {_SOURCE}")
+        sources[name] = {"hostname": entry["hostname"], "addresses": addresses}
+    return sources
+
+
+_SOURCE: Final = 'write sources.bulk = { hostname = "bulk1.example.org", addresses = ["203.0.113.11"] }'
 
 
 def _filter(given: object) -> dict[str, object]:

@@ -56,8 +56,8 @@ function drawDestinations({ destinations, health, queue }) {
   redraw("destination-links", links.length || shown.length ? links : [el("span", { class: "soft" }, "Nothing waits, and nothing was returned in the last 12 hours.")]);
   redraw("destination-rows", shown.map(destinationRow));
 }
-// A route by MX records has one destination for each domain: `mx:DOMAIN`. Returns "" for any other destination.
-const domainOfDestination = (name) => (name.startsWith("mx:") ? name.slice("mx:".length) : "");
+// A route by MX records has one destination for each domain: `mx:DOMAIN` or `mx:DOMAIN#SOURCE`. Returns "" for any other destination.
+const domainOfDestination = (name) => (name.startsWith("mx:") ? name.slice("mx:".length).split("#")[0] : "");
 // Not the filter `domain`: that matches the mail from the domain too, and "Delete all" would then reach that mail.
 const mailTo = (domain) => (domain ? { recipient: `@${domain}` } : {});
 
@@ -66,7 +66,7 @@ function destinationRow({ name, down, suspended, next_try: nextTry, waiting, con
   const count = (number, state) => (number && domain ? el("a", { href: mailUrl({ state, ...mailTo(domain) }), "aria-label": `${number} ${state}: ${domain}` }, whole(number)) : number === undefined ? "–" : whole(number));
   const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null, reason = suspended || down || reply;
   return el("tr", { "data-destination": name },
-    cell("", { class: "long name" }, el("span", {}, el("b", {}, domain ? el("a", { href: mailUrl(mailTo(domain)) }, isolated(domain)) : isolated(name)), " ", state)),
+    cell("", { class: "long name" }, el("span", {}, el("b", {}, domain ? el("a", { href: mailUrl(mailTo(domain)) }, isolated(name.slice("mx:".length))) : isolated(name)), " ", state)),
     cell("Waiting", { class: "num" }, count(waiting, "waiting")), cell("Oldest", { class: "num" }, span(age)),
     cell("Connections", { class: "num" }, whole(connections)), cell("Returned in 12 h", { class: "num" }, count(returned, "returned")),
     cell("Reason", { class: "long" }, el("div", {}, el("p", { class: "reason", title: reason || null }, reason ? isolated(reason) : "–"),

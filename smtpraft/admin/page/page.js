@@ -54,7 +54,7 @@ function troubleItem(trouble, { key, isUnfolded, isHeadline }) {
   return el("li", { class: TONES[level], "data-kind": kind, "data-key": key },
     el("details", { open: isUnfolded ? "" : null },
       el("summary", { title: "Why, and what to do" }, isHeadline && reason ? null : el("b", {}, title), reason ? el("span", { class: "reason" }, isolated(reason)) : null),
-      ...details.map((line) => el("p", {}, isolated(line.replace(/^mx:(?=, from )/, "The servers of other domains")))),
+      ...details.map((line) => el("p", {}, isolated(line.replace(/^mx:(?:#([\w-]+))?(?=, from )/, (_, source) => `The servers of other domains${source ? `, for the source ${source}` : ""}`)))),
       el("p", { class: "remedy" }, el("b", {}, may("operate") ? "What to do: " : "What an operator can do: "), ...withCode(remedy)),
       fitInLine ? null : el("div", { class: "remedies" }, ...buttons)),
     el("div", { class: "remedies" }, ...links, ...(fitInLine ? buttons : [])));

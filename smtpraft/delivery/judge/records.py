@@ -16,7 +16,7 @@ from smtpraft.delivery.judge.replies import has_recipient_words, is_paused
 from smtpraft.delivery.judge.share import FailedAddress, Share
 from smtpraft.delivery.judge.tallies import ReturnedMail
 from smtpraft.delivery.loops import is_loop
-from smtpraft.delivery.routes import MX, NO_ROUTE, Destination, Routes
+from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes, mx_route
 from smtpraft.protocols.mail.mailbox import TAG_DELIMITER, without_tag
 from smtpraft.runtime.cache import put_bounded
 from smtpraft.spool.types import MessageId, MessageInfo, Recipient
@@ -171,5 +171,5 @@ class RouteRecords:
 
 
 def route_of(destination: Destination) -> Destination:
-    """Return the route that a destination counts for."""
-    return MX if destination.mx else destination
+    """Return the route that a destination counts for. All domains are one route for each source."""
+    return mx_route(destination.source) if destination.mx else destination

@@ -177,6 +177,8 @@ def _covered(route: RouteSettings) -> list[str]:
 
 def _sender(config: Config, route: RouteSettings) -> str:
     """Return a sender that the servers of `route` probably allow."""
+    if route.sender.endswith("@"):
+        return route.sender + split(own_sender(config))[1]
     if route.sender:
         return "" if route.sender == "<>" else route.sender if "@" in route.sender else f"postmaster@{route.sender}"
     return route.user if "@" in route.user else own_sender(config)
@@ -201,7 +203,7 @@ def provider_findings(config: Config, key_domains: Sequence[str] = ()) -> Iterat
             "keys; remove them, and let SES sign: it rewrites Message-ID and Date, so ours never verify"
         )
     for route in config.delivery.routes:
-        is_for_one_sender = "@" in route.sender[1:]
+        is_for_one_sender = "@" in route.sender[1:-1]
         providers = filter(None, (provider_of(parse_destination(url).host) for url in route.urls))
         if not route.send_as and not is_for_one_sender and (provider := next(providers, "")):
             address = route.user if "@" in route.user else "ADDRESS"

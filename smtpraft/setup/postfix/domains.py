@@ -206,4 +206,4 @@ def _is_sender(key: str) -> bool:
         Routes([RouteSettings("*", MX, sender=key)])
     except ConfigError:
         return False
-    return "@" in key or key == "<>"
+    return "@" in key.removesuffix("@") or key == "<>"

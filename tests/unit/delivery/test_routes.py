@@ -352,7 +352,7 @@ def test_a_fingerprint_is_read_as_openssl_and_postfix_print_it(text: str) -> Non
         (RouteSettings("*", "smtp://a", tls_fingerprints=["ab" * 20]), "not a SHA-256 fingerprint"),
         *(
             (RouteSettings("*", "smtp://a", sender=sender), "must be an address, a domain")
-            for sender in ("*", "@", "ann@", ".example.org", "*@example.org", "<ann@example.org>", "a.org,b.org", " ")
+            for sender in ("*", "@", "*@", ".example.org", "*@example.org", "<ann@example.org>", "a.org,b.org", " ")
         ),
     ],
 )
