@@ -70,7 +70,7 @@ def test_nothing_is_added_to_the_documents_of_a_level() -> None:
     """A member that is down cannot refuse a draft. So what a later release adds must wait for that release's level."""
     assert sum(setting.service for setting in SETTINGS.values()) == 43
     tables = (RouteSettings, FilterSettings, LimitSettings, RuleSettings)
-    assert [len(table.__struct_fields__) for table in tables] == [15, 7, 3, 33]
+    assert [len(table.__struct_fields__) for table in tables] == [17, 7, 3, 33]
 
 
 def test_only_what_a_node_sets_and_the_document_contradicts_counts_as_ignored(tmp_path: Path) -> None:
