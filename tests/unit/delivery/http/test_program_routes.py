@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from smtpraft.config import ConfigError, RouteSettings
-from smtpraft.control.program_routes import check_level
+from smtpraft.control.route_levels import check_level
 from smtpraft.delivery.routes import Routes, described, parse_destination
 from smtpraft.delivery.tls.requirements import Check, Use
 from smtpraft.features import Feature
