@@ -33,7 +33,7 @@ from smtpraft.delivery.outcomes import UNREPORTED_MAX
 from smtpraft.delivery.reporter import Reporter
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule.destination import AWAITING_TRIAL_MAX, DestinationQueue
-from smtpraft.delivery.smtp.session import Timeouts
+from smtpraft.delivery.smtp.connection import Timeouts
 from smtpraft.delivery.streams import CANDIDATES_MAX, Holdings, Stream
 from smtpraft.runtime.tasks import Tasks
 

@@ -26,8 +26,8 @@ from smtpraft.delivery.copies.reposting import RepostChoice, Reposting, RepostTa
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.http.connection import ProgramConnector
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
+from smtpraft.delivery.smtp.connection import Timeouts
 from smtpraft.delivery.smtp.servers import servers_of
-from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.errors import SmtpRaftError
 from smtpraft.features import Feature, too_early
 from smtpraft.runtime.tasks import Tasks

@@ -21,7 +21,7 @@ A worker numbers its messages. Each SUBMIT and each END is answered once, in any
 entry is sent as the finished command, so the node encodes nothing. A longer one is sent in parts, and short messages
 may pass between them.
 
-CALL and CONTENT belong to a second link, for delivery (`outgoing.calls`).
+CALL belongs to a second link, for delivery (`outgoing.calls`).
 
 Both ends must run the same release, which RELEASE names (`runtime.child`).
 """
@@ -81,7 +81,6 @@ class FrameKind(enum.IntEnum):
     REQUEST = 22
     REFUSED = 23
     CALL = 32
-    CONTENT = 33
 
 
 class CommitOutcome(enum.IntEnum):

@@ -50,7 +50,7 @@ _ALSO_WITH_A_WORKER = {
     "test_new_messages",
     "test_outages",
     "test_ownership",
-    "test_pipeline",
+    "test_pipelining",
     "test_poison",
     "test_senders",
     "test_service",

@@ -67,9 +67,9 @@ def suits_all(content: Sequence[bytes]) -> bool:
     return len(content) == 1 and has_sound_header(content[0]) and not any(survey(content))
 
 
-def has_sound_header(message: bytes | memoryview) -> bool:
+def has_sound_header(message: bytes) -> bool:
     """The part of `suits_all` that concerns the header."""
-    if not bytes(message[:32]).startswith((b"Received:", b"Authentication-Results:")):
+    if not message.startswith((b"Received:", b"Authentication-Results:")):
         return False
     found = mending.END_OR_MENDED.search(message, 0, mending.QUICK_SEARCH_BYTES)
     return found is not None and found[1] is not None
@@ -258,6 +258,13 @@ def is_quick_to_examine(content: Sequence[bytes]) -> bool:
     return size_bytes <= mending.QUICK_SEARCH_BYTES or (
         size_bytes <= EXAMINED_ON_LOOP_BYTES_MAX and content[0].find(b"\r\n\r\n", 0, mending.QUICK_SEARCH_BYTES) >= 0
     )
+
+
+def form_at_once(content: Sequence[bytes], is_utf8: bool, eight_bit: bool, smtputf8: bool) -> Form | None:
+    """Return the result of `MailText.form`, or None if that takes a thread or the sandbox."""
+    if suits_all(content):
+        return Form(content, len(content[0]), False, False)
+    return MailText(content, is_utf8).form(eight_bit, smtputf8) if is_quick_to_examine(content) else None
 
 
 def conversion(limits: mime.ContentLimits, blocks: Sequence[bytes]) -> Sequence[bytes]:

@@ -2,7 +2,7 @@
 
     work_source    the interface through which couriers take jobs and return results
     local          the couriers that need no connection: Maildir, `discard:` and unrouted mail
-    smtp           the SMTP and LMTP courier; `pipeline` is its fast path, and `attempt_text` opens its texts
+    smtp           the SMTP and LMTP courier; `simple` prepares most messages, and `attempt_text` opens its texts
     http           the courier of routes to a program; it extends the SMTP courier
     concurrency    when a domain gets more couriers
     network        the interface to couriers whose sessions run in other processes

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Sequence
 from smtpraft.delivery.attempt import Undeliverable
 from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.copies.keeper import SHORT_BYTES_MAX
-from smtpraft.delivery.couriers.pipeline import Attempt
+from smtpraft.delivery.couriers.simple import SimpleAttempt
 from smtpraft.delivery.couriers.work_source import WorkSource
 from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.smtp.sendas import HEADER_TOO_LONG
@@ -17,15 +17,15 @@ from smtpraft.delivery.texts.stored import StoredText
 class AttemptText:
     """Opens a job's text when it is needed, and again after each `release`. Its coroutines raise as `StoredText`'s."""
 
-    def __init__(self, source: WorkSource, job: Job, begun: Attempt | None = None) -> None:
-        """`begun` is an attempt that the fast path has handed over. It already holds the whole text."""
+    def __init__(self, source: WorkSource, job: Job, begun: SimpleAttempt | None = None) -> None:
+        """`begun` is a simple attempt that goes on as a full one. It already holds the whole text."""
         self._source = source
         self._job = job
         self._stored: StoredText | None = None
         self._prepared: MailText | None = None
         self._rewritten = begun.rewritten.content if begun and begun.rewritten else None
         self._taken_unchanged: bool | None = None
-        self.content: Sequence[bytes] = (begun.content or ()) if begun else ()
+        self.content: Sequence[bytes] = begun.content if begun else ()
         """The message as it is in the queue, or only the header of a long one. Empty until it is read."""
 
     async def read(self) -> Sequence[bytes]:

@@ -14,7 +14,7 @@ from smtpraft.delivery.couriers.smtp import SmtpCourier
 from smtpraft.delivery.couriers.work_source import WorkSource
 from smtpraft.delivery.internet.network import RemoteNetwork
 from smtpraft.delivery.schedule.destination import DestinationQueue
-from smtpraft.delivery.smtp.session import Timeouts
+from smtpraft.delivery.smtp.connection import Timeouts
 from smtpraft.spool.types import MessageId
 
 

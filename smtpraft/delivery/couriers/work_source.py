@@ -61,9 +61,6 @@ class WorkSource(Protocol):
     def may_send(self, job: Job) -> Callable[[], bool]:
         """Return a thread-safe check of whether the attempt may still be completed."""
 
-    def may_complete(self, job: Job) -> bool:
-        """True if the attempt may be completed and its result recorded now. Call it right before the last step."""
-
     def in_contact(self) -> bool:
         """True if a result could be recorded now. Thread-safe."""
 

@@ -18,7 +18,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from smtpraft.delivery.attempt import DestinationFailed
 from smtpraft.delivery.internet.mtasts_policy import BadPolicy, Policy, parse_policy
 from smtpraft.delivery.internet.reserved import is_reserved
-from smtpraft.delivery.smtp.session import reason
+from smtpraft.delivery.smtp.connection import reason
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import trusting_context
 from smtpraft.delivery.tls.failure import failure_of

@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 
 from smtpraft.delivery.attempt import MAIL, RCPT, FailureScope, RecipientResult
 from smtpraft.delivery.judge.replies import not_tried
+from smtpraft.delivery.smtp.connection import Server
 from smtpraft.delivery.smtp.fallback import ServerFallback
-from smtpraft.delivery.smtp.session import Server
 from smtpraft.runtime.cache import put_bounded
 from smtpraft.spool.types import MessageInfo
 

@@ -16,12 +16,11 @@ from smtpraft.delivery.attempt import OutgoingMail
 from smtpraft.delivery.content.lines import PiecewiseSurvey
 from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.content.text import MailText
-from smtpraft.delivery.couriers.pipeline import plain_envelope
 from smtpraft.delivery.pieces import pieces_in
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan
 from smtpraft.delivery.smtp.sendas import SenderRewriter, with_author_if_quick
 from smtpraft.delivery.smtp.session import Extensions
+from smtpraft.delivery.smtp.transaction import DotStuffer, Transaction
 from smtpraft.runtime.sandbox import InProcess
 from smtpraft.spool.types import MessageInfo
 
@@ -42,8 +41,7 @@ def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:  
     for sender in {info.sender, (info.forwarded or info).sender}:
         mail = OutgoingMail(info.id, sender, recipients, text, bool, bool, info.dsn)
         for extensions in _SERVERS:
-            EnvelopePlan(mail, form, extensions, _HOST)
-            plain_envelope(sender, recipients, form.size_bytes, extensions)
+            Transaction(mail, form, extensions, _HOST)
     for address in recipients:
         with contextlib.suppress(addresses.BadAddress):
             addresses.mailbox_pieces(address, _HOST)

@@ -24,8 +24,8 @@ from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, Recipie
 from smtpraft.delivery.couriers.work_source import INTERNAL_ERROR, WorkSource
 from smtpraft.delivery.queues import DestinationQueues
 from smtpraft.delivery.routes import Destination, RouteKind
+from smtpraft.delivery.smtp.connection import Timeouts
 from smtpraft.delivery.smtp.servers import ServerSet
-from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.smtp.sites import SiteFull
 from smtpraft.delivery.smtp.source import BIND
 from smtpraft.runtime.tasks import Tasks

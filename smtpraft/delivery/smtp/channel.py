@@ -1,6 +1,6 @@
-"""The connection to an SMTP or LMTP server: writes bytes, parses replies, and watches their timeouts.
+"""The bytes of a connection to a server: writes them, has them parsed into replies, and watches the timeouts.
 
-The coroutines that wait on it are in `session`.
+`ServerChannel` knows no protocol. The coroutines that wait on it are in `connection`. `ReplyParser` reads SMTP.
 """
 
 from __future__ import annotations
@@ -29,11 +29,32 @@ _TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)  # a Python
 _new_tuple: Final = tuple.__new__  # makes a named tuple without its `__new__`, which is Python code
 
 
-class ServerChannel:
+class Parser:
+    """Turns the bytes of one protocol into replies."""
+
+    closing_code = 0
+    """The code of a reply after which the server closes the connection, if the protocol has one."""
+    stray = b""
+    """The start of the last text that was skipped between replies, if any."""
+
+    @property
+    def is_empty(self) -> bool:
+        """True if no reply is partly received."""
+        raise NotImplementedError
+
+    def feed(self, data: bytes) -> list[Reply]:
+        """Return the replies that `data` completes.
+
+        Raises:
+            MalformedReply: the data is invalid, and the connection must be closed.
+        """
+        raise NotImplementedError
+
+
+class ServerChannel(asyncio.Protocol):
     """The state of one connection, and the methods of its `asyncio.Protocol`."""
 
-    def __init__(self, lmtp: bool) -> None:
-        self._lmtp = lmtp
+    def __init__(self, parser: Parser) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         """The transport to write to: the socket's, or the TLS layer on it."""
@@ -41,7 +62,7 @@ class ServerChannel:
         self._fd = -1
         """The descriptor of `_socket`. Inside TLS, only whole records may be written to it."""
         self._layer: ClientLayer | None = None
-        self._parser = ReplyParser()
+        self._parser = parser
         self.replies: deque[Reply] = deque()
         self._uncounted_bytes = 0
         """Received since the size of `replies` was last checked."""
@@ -53,18 +74,12 @@ class ServerChannel:
         self._timer_at = 0.0
         self._paused = False
         self._broken = ""
-        self.lost: asyncio.Future[None] | None = None
-        """A future that the owner of an idle connection sets. It completes when the server replies or disconnects."""
-        self.on_event: Callable[[], None] | None = None
-        """An alternative to a waiting coroutine: called on a reply, a disconnect or a timeout."""
-        self.on_late: Callable[[], bool] | None = None
-        """With `on_event`: called on a timeout. To keep waiting, it calls `expect` again and returns True."""
+        self._on_late: Callable[[], None] | None = None
+        """Called once at the deadline, in place of breaking the connection."""
         self.in_transaction = False
-        """True if the server has an envelope that no message has followed yet."""
+        """True while the server has the beginning of a message, and has not answered its end."""
         self.awaits_results = False
         """True from the write of a final dot until all its replies have come."""
-        self.next_has_begun = False
-        """True if the next transaction's envelope was sent, so that replies to it may be buffered."""
         self.is_spent = False
         """True if this connection must not be used for another message."""
         self.messages = 0
@@ -73,28 +88,10 @@ class ServerChannel:
     @property
     def usable(self) -> bool:
         """True if another command may be sent on this connection."""
-        return not self._broken and not self.is_spent and (self.next_has_begun or not self.replies)
-
-    @property
-    def is_paused(self) -> bool:
-        """True if the transport holds data that the kernel has not taken yet."""
-        return self._paused
-
-    def result_count(self, accepted: int) -> int:
-        """Return how many replies follow the final dot of a message with `accepted` recipients (RFC 2033 §4.2)."""
-        return accepted if self._lmtp else 1
-
-    def refuse_stray_lines(self) -> None:
-        """From now on, end the session at a line of text between replies.
-
-        Call it before sending commands behind a final dot. Such a line may be the server's answer to the dot, and the
-        next command's 250 would then count as a delivery.
-        """
-        self._parser.is_strict = True
+        return not self._broken and not self.is_spent and not self.replies
 
     def quit(self) -> None:
-        """Send QUIT and close, without waiting for the reply."""
-        self.write(b"QUIT\r\n")
+        """Close the connection."""
         self._close("closed")
 
     def abort(self) -> None:
@@ -119,27 +116,10 @@ class ServerChannel:
     def is_broken(self) -> bool:
         return self._broken != ""
 
-    @property
-    def is_secure(self) -> bool:
-        """True if the connection has TLS."""
-        return self._layer is not None
-
-    def sealed(self, data: bytes) -> bytes:
-        """Return `data` as it must be written to the socket, or b"" if the connection is closed.
-
-        Inside TLS that is a single record, and nothing else is sent until `unseal`.
-        """
-        return data if self._layer is None else self._layer.seal(data)
-
-    def unseal(self) -> None:
-        """Allow other writes again, after the result of `sealed` has been written."""
-        if self._layer is not None:
-            self._layer.unseal()
-
     def write_dot(self, data: bytes, may_complete: Callable[[], bool]) -> int | None:
         """Check the lease, and write `data`, which holds a final dot, to the kernel. Every final dot is sent here.
 
-        `data` is the result of `sealed`. Return None if `may_complete` returns False, otherwise the number of bytes
+        With TLS, `data` is a sealed record. Return None if `may_complete` returns False, otherwise the number of bytes
         written: 0 if the socket buffer is full, or if this process was paused after the check (`laststep`). Nothing is
         buffered in the transport, unless it has no descriptor; then it gets all of `data` if its buffer is empty.
         """
@@ -170,17 +150,16 @@ class ServerChannel:
     def _complete(self) -> bool:
         if self._broken or len(self.replies) >= self._wanted:
             return True
-        return bool(self.replies) and self.replies[-1].code == 421
+        return bool(self.replies) and self.replies[-1].code == self._parser.closing_code
 
     def expect(self, timeout_s: float) -> None:
         """Set the timeout for the next reply and each one after it. A timeout breaks the connection."""
         self._patience_s = timeout_s
         self._deadline = self._loop.time() + timeout_s
-        self._watch()
 
     def _watch(self) -> None:
         # One timer serves many waits: it checks the deadline when it fires, and is reset only for an earlier one.
-        if self._timer is None or self._deadline < self._timer_at:
+        if not self._broken and (self._timer is None or self._deadline < self._timer_at):
             self._set_timer(self._deadline)
 
     def _set_timer(self, at: float) -> None:
@@ -191,12 +170,14 @@ class ServerChannel:
 
     def _on_timer(self) -> None:
         self._timer = None
-        if self._waiter is None and self.on_event is None:
+        if self._waiter is None:
             return
         if self._loop.time() < self._deadline:
             self._set_timer(self._deadline)
             return
-        if self.on_late is not None and self.on_late():
+        if (on_late := self._on_late) is not None:
+            self._on_late = None
+            on_late()
             return
         self._break("timed out")
         self.abort()
@@ -210,13 +191,11 @@ class ServerChannel:
 
     def _break(self, why: str) -> None:
         self._broken = self._broken or why
-        self._wake()
+        self.wake()
 
-    def _wake(self) -> None:
-        if self.on_event is not None:
-            self.on_event()
-            return
-        waiter = self._waiter if self._waiter is not None else self.lost
+    def wake(self) -> None:
+        """Let the coroutine that waits on this connection look again."""
+        waiter = self._waiter
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
@@ -245,8 +224,8 @@ class ServerChannel:
             self.abort()
         elif replies:  # only a complete reply moves the deadline: a trickle of bytes must not hold the session
             self._deadline = self._loop.time() + self._patience_s
-            if self._waiter is None or self._complete():
-                self._wake()
+            if self._complete():
+                self.wake()
 
     def _count_unread(self) -> int:
         self._uncounted_bytes = 0
@@ -268,19 +247,21 @@ class ServerChannel:
 
     def resume_writing(self) -> None:
         self._paused = False
-        self._wake()
+        self.wake()
 
 
 class MalformedReply(ValueError):
     """The server sent something that is not a valid reply, or is too long."""
 
 
-class ReplyParser:
+class ReplyParser(Parser):
     """An incremental parser of replies: 3DIGIT "-" text CRLF … 3DIGIT " " text CRLF (RFC 5321 §4.2).
 
     A line without a code does not end the session, as in Postfix. Inside a reply it is part of the text, and between
     replies it is skipped. Either way it counts against the limits of a reply.
     """
+
+    closing_code = 421  # RFC 5321 §3.8
 
     def __init__(self) -> None:
         self._rest = b""
@@ -290,8 +271,6 @@ class ReplyParser:
         self._code = 0
         """The code of the current reply's first line."""
         self._has_bare_line = False
-        self.stray = b""
-        """The start of the last line of text that was skipped between replies, if any."""
         self.is_strict = False
         """True if a line of text between replies is an error."""
         self._cached: dict[bytes, Reply] = {}
@@ -304,15 +283,9 @@ class ReplyParser:
 
     @property
     def is_empty(self) -> bool:
-        """True if no reply is partly received."""
         return not self._rest and not self._lines
 
     def feed(self, data: bytes) -> list[Reply]:
-        """Return the replies that `data` completes.
-
-        Raises:
-            MalformedReply: the data is invalid, and the connection must be closed.
-        """
         is_between_replies = not self._rest and not self._line_count
         if is_between_replies and data == self._group_data:
             return self._group[:]

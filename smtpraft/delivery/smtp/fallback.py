@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.attempt import END_OF_DATA, MAIL, DeliveryStatus, FailureScope, RecipientResult, as_deferral
-from smtpraft.delivery.smtp.session import Server
+from smtpraft.delivery.smtp.connection import Server
 from smtpraft.spool.types import Recipient
 
 SERVERS_MAX: Final = 2  # per attempt, unless sessions break; as Postfix: smtp_mx_session_limit

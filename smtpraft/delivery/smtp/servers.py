@@ -28,8 +28,8 @@ from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.host_lookup import look_up
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.client import SmtpConnection
+from smtpraft.delivery.smtp.connection import Connection, Server, Timeouts, reason
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
-from smtpraft.delivery.smtp.session import Server, Timeouts, reason
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.smtp.watchdog import LMTP_PERIOD_S, SMTP_PERIOD_S, Watchdog
 from smtpraft.delivery.tls.client import TlsClient
@@ -54,7 +54,7 @@ class OpenSession(Protocol):
         login: Login | None = None,
         source: SourceAddresses,
         route_mark: str = "",
-    ) -> Coroutine[None, None, SmtpConnection]: ...
+    ) -> Coroutine[None, None, Connection]: ...
 
 
 class ServerSet(Protocol):
@@ -62,7 +62,7 @@ class ServerSet(Protocol):
 
     async def connect(
         self, *, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server] = ()
-    ) -> SmtpConnection:
+    ) -> Connection:
         """Open a session with the first available server. Those in `avoided` are used only if there is no other.
 
         Raises:
@@ -112,12 +112,12 @@ class ServerList:
 
     async def connect(
         self, *, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server] = ()
-    ) -> SmtpConnection:
+    ) -> Connection:
         """As `ServerSet.connect`."""
         connection, host = await self._connect(hostname, timeouts, tls, avoided)
         server = connection.server
 
-        async def connect_other() -> SmtpConnection:
+        async def connect_other() -> Connection:
             return (await self._connect(hostname, timeouts, tls, {server}))[0]
 
         watchdog = self._watchdogs.get(server)
@@ -133,8 +133,8 @@ class ServerList:
 
     async def _connect(
         self, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server]
-    ) -> tuple[SmtpConnection, Servers]:
-        def open_one(candidate: Candidate) -> Coroutine[None, None, SmtpConnection]:
+    ) -> tuple[Connection, Servers]:
+        def open_one(candidate: Candidate) -> Coroutine[None, None, Connection]:
             return self._hosts[candidate].connect(hostname=hostname, timeouts=timeouts, tls=tls, avoided=avoided)
 
         candidates = [each for each, host in self._hosts.items() if host.has_other(avoided)] or list(self._hosts)
@@ -161,7 +161,7 @@ class ServerList:
                     self._failures.add(candidate.server)
 
 
-def retire(reference: weakref.ref[SmtpConnection]) -> None:
+def retire(reference: weakref.ref[Connection]) -> None:
     """Let a session, if it still exists, begin no further transaction."""
     if (connection := reference()) is not None:
         connection.is_spent = True
@@ -192,11 +192,11 @@ class Servers:
 
     async def connect(
         self, *, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server] = ()
-    ) -> SmtpConnection:
+    ) -> Connection:
         """As `ServerSet.connect`."""
         self.known = await self._looked_up(timeouts.connect_s)
 
-        def open_one(candidate: Candidate) -> Coroutine[None, None, SmtpConnection]:
+        def open_one(candidate: Candidate) -> Coroutine[None, None, Connection]:
             return self.open(candidate.server, hostname, timeouts, tls)
 
         servers = [server for server in self.known if server not in avoided] or self.known
@@ -206,7 +206,7 @@ class Servers:
         connection, _ = await first_session(in_turn, open_one, self._failures, self._destination, self._silence_s)
         return connection
 
-    async def open(self, server: Server, hostname: str, timeouts: Timeouts, tls: TlsClient) -> SmtpConnection:
+    async def open(self, server: Server, hostname: str, timeouts: Timeouts, tls: TlsClient) -> Connection:
         """Open a session with one of the host's addresses. Raises DestinationFailed."""
         return await self._open_session(
             server,

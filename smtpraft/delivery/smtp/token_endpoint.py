@@ -22,8 +22,8 @@ from urllib.parse import quote_plus, urlencode, urlsplit
 import msgspec
 
 from smtpraft.delivery.credentials import OAuthClient
+from smtpraft.delivery.smtp.connection import reason
 from smtpraft.delivery.smtp.login import without_secrets
-from smtpraft.delivery.smtp.session import reason
 from smtpraft.delivery.tls.client import trusting_context
 
 TIMEOUT_S: Final = 15.0

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from smtpraft.errors import SmtpRaftError
-from smtpraft.protocols.tls.layer import reason_of
+from smtpraft.protocols.tls.reasons import reason_of
 
 NOT_OFFERED: Final = "starttls-not-supported"
 OTHER_NAME: Final = "certificate-host-mismatch"

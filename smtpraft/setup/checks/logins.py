@@ -12,7 +12,7 @@ from typing import Final
 
 from smtpraft.admin.troubles.findings import CheckFinding, critical, ok
 from smtpraft.config import Config
-from smtpraft.delivery.smtp.session import reason
+from smtpraft.delivery.smtp.connection import reason
 from smtpraft.policy.logins.dovecot import NO_LOGIN
 from smtpraft.policy.logins.dovecot_link import (
     ABOUT_US,

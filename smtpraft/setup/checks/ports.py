@@ -18,7 +18,8 @@ from smtpraft.client.local_node import dialled
 from smtpraft.config import LETS_ENCRYPT, PORT_ROLES, Config, ListenerRole, parse_listener
 from smtpraft.delivery.attempt import DestinationFailed
 from smtpraft.delivery.routes import SMTP_PORT
-from smtpraft.delivery.smtp.session import STARTTLS, OutgoingSession, Server, Timeouts, reason
+from smtpraft.delivery.smtp.connection import Server, Timeouts, reason
+from smtpraft.delivery.smtp.session import STARTTLS, OutgoingSession
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.requirements import PLAIN, Check, TlsRequirements, Use

@@ -3,7 +3,7 @@
     node                                                  worker
     Schedule, limits, outages, blame, sites, caches
     `sessions`   SmtpCourier, on stand-ins of sessions     `service`   SmtpConnection, TLS, DNS queries
-                 │                                        `fastpath`  Pipeline
+                 │                                        `transactions`  those of one session, in order
     `links`      └──────────────── `calls` ───────────────┘
     `permits`    the lease and the messages that may be completed, in shared memory
 

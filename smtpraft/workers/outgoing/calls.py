@@ -3,16 +3,14 @@
     node → worker                                         worker → node
     `Setup`     the first frame
     `Open`      a session, named by the call's number     `CallResult` with `Opened`
-    `Transact`  one transaction, on the slow path         `CallResult` with `Wanted`, as often as needed, or `Sent`
+    `Transact`  one transaction                           `Wanted`, as often as needed; then `Sent` or `Returned`
     `TextPieces`  the answer to each `Wanted`
-    `Offer`     a message for the fast path               `Delivered`, `Returned`, or `PipelineLeft` for all offered
     `Cut`       a session's connection
     `Close`     a session, also one that is being opened  `Broken`: an idle session has ended
     `Ask`       the name servers                          `CallResult` with a `DnsAnswer`
     `Fetch`     an MTA-STS policy                         `CallResult` with a `Policy`
 
-Each is a CALL frame (`smtp.workers.frames`) in MessagePack. A message's content precedes its `Offer` in CONTENT
-frames, `ticket u64 | block`, and is not encoded.
+Each is a CALL frame (`workers.frames`) in MessagePack.
 """
 
 from __future__ import annotations
@@ -25,11 +23,11 @@ import msgspec
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import RecipientResult
 from smtpraft.delivery.credentials import Login
-from smtpraft.delivery.smtp.client import Stage
-from smtpraft.delivery.smtp.session import Extensions, Server
+from smtpraft.delivery.smtp.connection import Server
+from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.delivery.tls.requirements import TlsRequirements
 from smtpraft.runtime.frames import frame
-from smtpraft.spool.types import DsnRequest, MessageInfo
+from smtpraft.spool.types import DsnRequest
 from smtpraft.workers.frames import FrameKind, encode
 
 
@@ -58,10 +56,11 @@ class Open(_Frame, frozen=True):
 
 
 class Transact(_Frame, frozen=True):
-    """A call of `SmtpConnection.send_form`."""
+    """A call of `SmtpConnection.run`. If the session is busy, the transaction is a follower."""
 
-    number: int
     session: int
+    halts: int
+    """How many `Sent` with `has_halted` the node has received. A call that has crossed one is void."""
     ticket: int
     id: str
     sender: str
@@ -74,8 +73,8 @@ class Transact(_Frame, frozen=True):
     """These four are the `Form`. The worker asks for what follows `blocks`."""
     rest: int
     """A number for `Form.rest`, which no other form ever has on this link; 0 if there is none."""
-    stage: Stage
-    unsent: bytes
+    has_begun: bool
+    """True for the follower whose envelope was sent before the session halted."""
 
 
 class TextPieces(_Frame, frozen=True):
@@ -83,17 +82,6 @@ class TextPieces(_Frame, frozen=True):
 
     session: int
     pieces: list[bytes]
-
-
-class Offer(_Frame, frozen=True):
-    """A job for a session's `Pipeline`. `info` has only the recipients of the attempt."""
-
-    session: int
-    stops: int
-    """The number of `PipelineLeft` that the node has received. An offer that has crossed one is void."""
-    ticket: int
-    info: MessageInfo
-    messages_max: int
 
 
 class Cut(_Frame, frozen=True):
@@ -130,7 +118,8 @@ class ConnectionFacts(msgspec.Struct, array_like=True, frozen=True):
     """The attributes of a `SmtpConnection` that `SmtpCourier` decides by."""
 
     usable: bool
-    allows_fast_path: bool
+    takes_followers: bool
+    has_follower: bool
     messages: int
 
 
@@ -147,19 +136,12 @@ class Opened(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Wanted(_Frame, frozen=True):
-    """Calls of `Form.rest`. It is an interim result of `Transact`: the next result follows the `TextPieces`."""
+    """Calls of `Form.rest`. The transaction goes on when the `TextPieces` have come."""
 
+    session: int
     offset: int
     count_max: int
     """How many consecutive pieces the worker has room for."""
-
-
-class Sent(_Frame, frozen=True):
-    """The last result of `Transact`."""
-
-    state: ConnectionFacts
-    answers: list[RecipientResult]
-    transmitted: bool
 
 
 class CallError(enum.Enum):
@@ -180,30 +162,24 @@ class CallResult(_Frame, frozen=True):
     details: str = ""
 
 
-class Delivered(_Frame, frozen=True):
-    """The server has accepted an offered message for all recipients."""
+class Sent(_Frame, frozen=True):
+    """The end of a session's oldest transaction."""
 
     session: int
-    ticket: int
     answers: list[RecipientResult]
-    seconds: float
+    transmitted: bool
     state: ConnectionFacts
+    has_halted: bool
+    """True unless all went well. The node must then decide how to go on, so the worker has dropped the followers."""
+    error: CallResult | None = None
+    """The exception, in place of `answers`."""
 
 
 class Returned(_Frame, frozen=True):
-    """An offered message has waited too long behind another. None of its text was sent."""
+    """A follower has waited too long behind another transaction. None of its text was sent."""
 
     session: int
     ticket: int
-
-
-class PipelineLeft(_Frame, frozen=True):
-    """The fast path has ended. Offered messages that `left` does not name were not begun."""
-
-    session: int
-    left: list[tuple[int, Stage, bytes]]
-    """The ticket, the stage and the unsent bytes of each attempt that continues on the slow path."""
-    state: ConnectionFacts
 
 
 class Broken(_Frame, frozen=True):
@@ -212,8 +188,8 @@ class Broken(_Frame, frozen=True):
     session: int
 
 
-ToWorker = Setup | Open | Transact | TextPieces | Offer | Cut | Close | Ask | Fetch
-ToNode = CallResult | Delivered | Returned | PipelineLeft | Broken
+ToWorker = Setup | Open | Transact | TextPieces | Cut | Close | Ask | Fetch
+ToNode = CallResult | Wanted | Sent | Returned | Broken
 
 decode_in_worker: Final = msgspec.msgpack.Decoder(ToWorker).decode
 decode_in_node: Final = msgspec.msgpack.Decoder(ToNode).decode

@@ -1,21 +1,21 @@
-"""The node's end of the link for delivery to one worker: sends calls and content, and matches the results."""
+"""The node's end of the link for delivery to one worker: sends calls, and matches the results."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from smtpraft.delivery.attempt import Abandoned
 from smtpraft.delivery.content.text import ReadPiece
 from smtpraft.errors import SmtpRaftError
-from smtpraft.runtime.frames import HEAD, FrameError
+from smtpraft.runtime.frames import FrameError
 from smtpraft.runtime.link import Link
-from smtpraft.workers.frames import NUMBER, FrameKind
+from smtpraft.workers.frames import FrameKind
 from smtpraft.workers.outgoing import calls
 
-Event = calls.Delivered | calls.Returned | calls.PipelineLeft | calls.Broken
+Event = calls.Wanted | calls.Sent | calls.Returned | calls.Broken
 
 
 class WorkerLost(Abandoned):
@@ -55,12 +55,6 @@ class OutgoingLink(Link):
         """Send a call without waiting for its result."""
         self.send(calls.call_frame(call))
 
-    def offer(self, call: calls.Offer, content: Sequence[bytes]) -> None:
-        """Send an offer and its message."""
-        for block in content:
-            self.send(_content_head(call.ticket, len(block)), block)
-        self.tell(call)
-
     async def wait_result(self, number: int) -> bytes:
         """Return the encoded value of the call `number`, which was sent in this pass of the loop.
 
@@ -72,15 +66,7 @@ class OutgoingLink(Link):
         result: calls.CallResult | None = await self.calls.wait(number)
         if result is None:
             raise WorkerLost
-        match result.raised:
-            case None:
-                return result.value
-            case calls.CallError.ABANDONED:
-                raise Abandoned
-            case calls.CallError.LOOKUP_FAILED:
-                raise LookupFailed(result.text)
-            case calls.CallError.BUG:
-                raise RuntimeError(f"in a worker: {result.details}")
+        return value_of(result)
 
     def end(self) -> None:
         """Close the link, and treat it as lost at once: a frozen worker would never take the last frames."""
@@ -103,5 +89,14 @@ class OutgoingLink(Link):
             session.worker_lost()
 
 
-def _content_head(ticket: int, size_bytes: int) -> bytes:
-    return HEAD.pack(1 + NUMBER.size + size_bytes, FrameKind.CONTENT) + NUMBER.pack(ticket)
+def value_of(result: calls.CallResult) -> bytes:
+    """Return the encoded value of a call, or raise as `OutgoingLink.wait_result`."""
+    match result.raised:
+        case None:
+            return result.value
+        case calls.CallError.ABANDONED:
+            raise Abandoned
+        case calls.CallError.LOOKUP_FAILED:
+            raise LookupFailed(result.text)
+        case calls.CallError.BUG:
+            raise RuntimeError(f"in a worker: {result.details}")

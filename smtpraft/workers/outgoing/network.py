@@ -22,7 +22,7 @@ from smtpraft.delivery.couriers.work_source import WorkSource
 from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.session import Server, Timeouts
+from smtpraft.delivery.smtp.connection import Server, Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.requirements import TlsRequirements

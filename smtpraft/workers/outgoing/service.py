@@ -8,27 +8,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final
 
-from smtpraft.delivery.attempt import MAIL, Abandoned, DestinationFailed, OutgoingMail, gone
-from smtpraft.delivery.content.text import NO_TEXT, Form
-from smtpraft.delivery.smtp.client import SmtpConnection, Stage
-from smtpraft.delivery.smtp.session import Timeouts
+from smtpraft.delivery.attempt import DestinationFailed
+from smtpraft.delivery.smtp.client import SmtpConnection
+from smtpraft.delivery.smtp.connection import Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.runtime.cache import put_bounded
 from smtpraft.runtime.frames import FrameError
 from smtpraft.runtime.link import Link
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.workers.frames import NUMBER, FrameKind, encode
+from smtpraft.workers.frames import FrameKind, encode
 from smtpraft.workers.outgoing import calls
-from smtpraft.workers.outgoing.fastpath import OfferedJobs, state_of
 from smtpraft.workers.outgoing.links import LookupFailed
 from smtpraft.workers.outgoing.permits import PermitReader
+from smtpraft.workers.outgoing.transactions import SessionTransactions, failure_of
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
     from smtpraft.delivery.internet.mtasts_fetch import PolicyFetcher
@@ -40,12 +38,11 @@ READ_AHEAD_MAX: Final = 8  # pieces; a round trip to the node costs more than se
 
 
 class _Session:
-    """A session, from `Open` to `Close`. It does one thing at a time, in `task`."""
+    """A session, from `Open` to `Close`. `task` opens it, and then runs its transactions."""
 
     def __init__(self) -> None:
         self.task: asyncio.Task[None] | None = None
-        self.connection: SmtpConnection | None = None
-        self.offered: OfferedJobs | None = None
+        self.transactions: SessionTransactions | None = None
         self.pieces: asyncio.Future[list[bytes]] | None = None
         """Set while the session waits for `TextPieces`."""
 
@@ -58,7 +55,6 @@ class OutgoingService(Link):
         self._permits_fd = permits_fd
         self._read_permits = read_permits
         self._sessions: dict[int, _Session] = {}
-        self._contents: dict[int, list[bytes]] = {}
         self._pieces: dict[tuple[int, int], bytes] = {}
         """The pieces that were used last, by `Transact.rest` and offset. The readers of a newsletter share them."""
         self._tasks = Tasks(log, vital=True, on_failure=lambda *_: self.abort())  # the node replaces the worker
@@ -73,17 +69,13 @@ class OutgoingService(Link):
         await asyncio.gather(*self._tasks.running, return_exceptions=True)
 
     def take_frame(self, kind: int, body: memoryview) -> None:
-        if kind == FrameKind.CONTENT:
-            self._contents.setdefault(NUMBER.unpack_from(body)[0], []).append(bytes(body[NUMBER.size :]))
-            return
         if kind != FrameKind.CALL:
             raise FrameError(f"a frame of kind {kind} from the node")
         match call := calls.decode_in_worker(body):
-            case calls.Offer():
-                self._offer(call, self._contents.pop(call.ticket, []))
             case calls.Transact():
-                session = self._sessions[call.session]
-                session.task = self._start(self._answer(call.number, partial(self._send, session, call)))
+                transactions = self._sessions[call.session].transactions
+                assert transactions is not None
+                transactions.add(call)
             case calls.TextPieces():
                 awaited = self._sessions[call.session].pieces
                 assert awaited is not None
@@ -94,11 +86,11 @@ class OutgoingService(Link):
             case calls.Close():
                 self._close(call.session, politely=True)
             case calls.Cut():
-                if (connection := self._sessions[call.session].connection) is not None:
+                if (transactions := self._sessions[call.session].transactions) is not None:
                     if call.silent_s is None:
-                        connection.abort()
+                        transactions.connection.abort()
                     else:
-                        connection.abort_if_silent(call.silent_s)
+                        transactions.connection.abort_if_silent(call.silent_s)
             case calls.Ask():
                 self._start(self._answer(call.number, partial(self._ask, call)))
             case calls.Fetch():
@@ -121,7 +113,6 @@ class OutgoingService(Link):
         for number in list(self._sessions):
             self._close(number, politely=False)
         self._tasks.cancel()
-        self._contents.clear()
         self._ended.set()
 
     def _tell(self, event: calls.ToNode) -> None:
@@ -133,12 +124,8 @@ class OutgoingService(Link):
     async def _answer(self, number: int, work: Callable[[], Awaitable[object]]) -> None:
         try:
             result = calls.CallResult(number, encode(await work()))
-        except Abandoned:
-            result = calls.CallResult(number, b"", calls.CallError.ABANDONED)
-        except LookupFailed as error:
-            result = calls.CallResult(number, b"", calls.CallError.LOOKUP_FAILED, _printable(str(error)))
-        except Exception:
-            result = calls.CallResult(number, b"", calls.CallError.BUG, "", _printable(traceback.format_exc()))
+        except Exception as error:
+            result = failure_of(number, error)
         self._tell(result)
 
     # --- Sessions
@@ -158,89 +145,43 @@ class OutgoingService(Link):
             )
         except DestinationFailed as error:
             return calls.Opened(None, error.answer, self._new_tls_results())
-        session.connection = connection
-        session.offered = OfferedJobs(call.number, connection, self._setup.settings, self._permits, self._tell)
-        self._watch(call.number, connection)
+        session.transactions = SessionTransactions(call.number, connection, self._permits, self._tell, self._read_piece)
+        session.task = self._start(session.transactions.run())
+        facts = session.transactions.facts
         results = self._new_tls_results()
-        return calls.Opened(
-            state_of(connection), None, results, connection.greeted_by, connection.security, connection.extensions
-        )
+        return calls.Opened(facts, None, results, connection.greeted_by, connection.security, connection.extensions)
 
     def _new_tls_results(self) -> dict[str, int]:
         before, self._tls_reported = self._tls_reported, Counter(self._tls.results)
         return dict(self._tls_reported - before)
 
-    async def _send(self, session: _Session, call: calls.Transact) -> calls.Sent:
-        connection = session.connection
-        assert connection is not None
-        if call.stage is Stage.NEW and not connection.usable:
-            # The call has crossed `Broken`. A reply that nobody asked for must not pass for the reply to MAIL.
-            connection.abort()
-            answers = [gone(f"{connection.peer}: lost connection before {MAIL}", MAIL)] * len(call.recipients)
-            return calls.Sent(state_of(connection), answers, transmitted=False)
-        may_send = partial(self._permits.may_send, call.ticket)
-        mail = OutgoingMail(
-            call.id, call.sender, call.recipients, NO_TEXT, may_send, self._permits.in_contact, call.dsn
-        )
-        rest = partial(self._read_piece, session, call) if call.rest else None
-        form = Form(call.blocks, call.size_bytes, call.eight_bit, call.utf8_header, rest)
-        connection.lost = None
-        try:
-            answers = await connection.send_form(mail, form, call.stage, call.unsent)
-        finally:
-            self._watch(call.session, connection)
-        return calls.Sent(state_of(connection), answers, connection.transmitted)
-
-    async def _read_piece(self, session: _Session, call: calls.Transact, offset: int) -> bytes:
+    async def _read_piece(self, call: calls.Transact, offset: int) -> bytes:
         if (cached := self._pieces.get((call.rest, offset))) is not None:
             put_bounded(self._pieces, (call.rest, offset), cached, CACHED_PIECES_MAX)
             return cached
-        pieces = await self._ask_for_pieces(session, call.number, offset)
+        pieces = await self._ask_for_pieces(call.session, offset)
         for piece in pieces:
             put_bounded(self._pieces, (call.rest, offset), piece, CACHED_PIECES_MAX)
             offset += len(piece)
         return pieces[0]
 
-    async def _ask_for_pieces(self, session: _Session, number: int, offset: int) -> list[bytes]:
+    async def _ask_for_pieces(self, number: int, offset: int) -> list[bytes]:
         """Read ahead only as far as the cache can keep that much for every session."""
         count_max = max(1, min(READ_AHEAD_MAX, CACHED_PIECES_MAX // (2 * len(self._sessions))))
+        session = self._sessions[number]
         session.pieces = self._loop.create_future()
-        self._tell(calls.CallResult(number, encode(calls.Wanted(offset, count_max))))
+        self._tell(calls.Wanted(number, offset, count_max))
         try:
             return await session.pieces
         finally:
             session.pieces = None
 
-    def _offer(self, call: calls.Offer, content: list[bytes]) -> None:
-        session = self._sessions[call.session]
-        connection, offered = session.connection, session.offered
-        assert connection is not None
-        assert offered is not None
-
-        async def run() -> None:
-            connection.lost = None
-            await offered.run()
-            self._watch(call.session, connection)
-
-        if offered.add(call, content) and (session.task is None or session.task.done()):
-            session.task = self._start(run())
-
-    def _watch(self, number: int, connection: SmtpConnection) -> None:
-        """Tell the node if the server ends the session, or speaks out of turn, before the next call."""
-
-        def on_lost(lost: asyncio.Future[None]) -> None:
-            if connection.lost is lost and not connection.usable:
-                self._tell(calls.Broken(number))
-
-        connection.lost = self._loop.create_future()
-        connection.lost.add_done_callback(on_lost)
-
     def _close(self, number: int, *, politely: bool) -> None:
         session = self._sessions.pop(number)
         if session.task is not None:
             session.task.cancel()
-        if (connection := session.connection) is not None:
-            connection.lost = None
+        if session.transactions is not None:
+            connection = session.transactions.connection
             if politely:
                 connection.quit()
             else:
@@ -273,8 +214,3 @@ class OutgoingService(Link):
         settings = self._setup.settings
         resolver = Resolver(settings.nameservers, dnssec=settings.dnssec)
         return PolicyFetcher(resolver, source=self._source)
-
-
-def _printable(text: str) -> str:
-    """Return `text` without lone surrogates, which a server's header may put into an error and MessagePack refuses."""
-    return text.encode("utf-8", "backslashreplace").decode()

@@ -9,50 +9,53 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
-import msgspec
-
-from smtpraft.delivery.attempt import OutgoingMail, RecipientResult, RemoteHost
+from smtpraft.delivery.attempt import RecipientResult
 from smtpraft.delivery.content.text import Form
 from smtpraft.delivery.couriers.attempt_text import AttemptText
-from smtpraft.delivery.couriers.pipeline import Attempt, is_simple, is_slice_over
+from smtpraft.delivery.couriers.simple import SimpleAttempt
 from smtpraft.delivery.couriers.smtp import SmtpCourier
 from smtpraft.delivery.couriers.work_source import Answered, WorkSource
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.schedule.job import Job
-from smtpraft.delivery.smtp.client import SmtpConnection, Stage, dsn_for
-from smtpraft.delivery.smtp.session import Server, Timeouts
-from smtpraft.runtime.frames import FrameError
-from smtpraft.spool.types import MessageInfo, Recipient
+from smtpraft.delivery.smtp.client import Followers, SmtpConnection
+from smtpraft.delivery.smtp.connection import Server, Timeouts
+from smtpraft.delivery.smtp.transaction import Transaction
+from smtpraft.spool.types import Recipient
 from smtpraft.workers.outgoing import calls
-from smtpraft.workers.outgoing.links import Event, OutgoingLink, WorkerLost
+from smtpraft.workers.outgoing.links import Event, OutgoingLink, WorkerLost, value_of
 from smtpraft.workers.outgoing.permits import OFFERED_MAX, Permits
 
 log = logging.getLogger("smtpraft.node.outgoing.sessions")
 
 QUICK_S: Final = 0.05
-"""After a delivery that took longer, a session gets only one job in advance. Urgent mail cannot pass those jobs."""
+"""After a delivery that took longer, a session gets only one follower. Urgent mail cannot pass followers."""
 ALONE_FROM: Final = 2
 """Messages that have lost this many workers are sent one at a time, so that the others do not share the blame."""
 ALONE_WAIT_S: Final = 10.0  # the message before may be at a server that does not answer
 
-_decode_progress: Final = msgspec.msgpack.Decoder(calls.Wanted | calls.Sent).decode
-
 
 class RemoteConnection(SmtpConnection):
-    """A session in a worker, as far as `SmtpCourier` and the server sets use it."""
+    """A session in a worker, as far as `SmtpCourier` and the server sets use it.
+
+    The worker cannot take a job at the moment of a final dot, so it is given its followers in advance.
+    """
 
     def __init__(self, link: OutgoingLink, permits: Permits, server: Server, *, lmtp: bool, timeouts: Timeouts) -> None:
         super().__init__(server, lmtp=lmtp, timeouts=timeouts)
         self.link = link
-        self.permits = permits
         self.number = link.calls.new_number()
-        self.stops = 0
-        """How often the worker has left the fast path."""
-        self.pipeline: RemotePipeline | None = None
-        self._is_usable = self._allows_fast_path = False
+        self._permits = permits
+        self._tickets: dict[Transaction, int] = {}
+        """The transactions that the worker has been given, in order."""
+        self._events: deque[calls.Wanted | calls.Sent | calls.Returned] = deque()
+        self._has_events = asyncio.Event()
+        self._halts = 0
+        self._is_usable = self._takes_followers = self._is_lost = False
+        self._is_quick = True
         link.sessions[self.number] = self
 
     @property
@@ -60,58 +63,101 @@ class RemoteConnection(SmtpConnection):
         return self._is_usable and not self.is_spent and not self._broken
 
     @property
-    def allows_fast_path(self) -> bool:
-        return self._allows_fast_path
+    def takes_followers(self) -> bool:
+        return self._takes_followers
 
     def take_state(self, state: calls.ConnectionFacts) -> None:
-        """Adopt the state that the worker has reported."""
-        self._is_usable, self._allows_fast_path, self.messages = state.usable, state.allows_fast_path, state.messages
+        """Adopt the state that the worker has reported. It has no followers, except one that has begun."""
+        self._is_usable, self._takes_followers = state.usable, state.takes_followers
+        self.has_follower, self.messages = state.has_follower, state.messages
 
-    async def send_form(
-        self, transaction: OutgoingMail, form: Form, stage: Stage = Stage.NEW, unsent: bytes = b""
-    ) -> list[RecipientResult]:
-        """As `SmtpConnection.send_form`. Also raises WorkerLost."""
-        ticket = self.permits.issue(transaction.id, valid=transaction.may_send())
+    async def run(self, transaction: Transaction, followers: Followers | None = None) -> list[RecipientResult]:
+        """As `SmtpConnection.run`. Also raises WorkerLost."""
+        began = self._loop.time()
         self.in_transaction = True
         try:
-            call = calls.Transact(
-                self.link.calls.new_number(),
-                self.number,
-                ticket,
-                transaction.id,
-                transaction.sender,
-                list(transaction.recipients),
-                transaction.dsn,
-                list(form.blocks),
-                form.size_bytes,
-                form.eight_bit,
-                form.utf8_header,
-                self.link.number_of(form.rest),
-                stage,
-                unsent,
-            )
-            self.link.tell(call)
-            sent = await self._supply_pieces(call.number, form)
+            if transaction not in self._tickets:
+                self._give(transaction)
+            if followers is not None and self.messages > 1 and self._takes_followers:
+                count_max = OFFERED_MAX if self._is_quick else 2
+                while len(self._tickets) < count_max and (follower := followers.take_follower()) is not None:
+                    self._give(follower)
+            sent = await self._wait_sent(transaction, followers)
         except BaseException:
             self.abort()
             raise
         finally:
             self.in_transaction = False
-            self.permits.release(transaction.id, ticket)
+            self._withdraw(transaction)
         self.transmitted = sent.transmitted
-        self.take_state(sent.state)
+        self._is_quick = self._loop.time() - began < QUICK_S
+        if sent.has_halted:
+            self._halt(sent.state, followers)
+        if sent.error is not None:
+            value_of(sent.error)
         return sent.answers
 
-    async def _supply_pieces(self, number: int, form: Form) -> calls.Sent:
-        """Read the pieces that the worker asks for, until the transaction has ended."""
+    def _give(self, transaction: Transaction) -> None:
+        mail, form = transaction.mail, transaction.form
+        ticket = self._tickets[transaction] = self._permits.issue(mail.id, valid=mail.may_send())
+        self.messages += not transaction.has_begun
+        call = calls.Transact(
+            self.number,
+            self._halts,
+            ticket,
+            mail.id,
+            mail.sender,
+            list(mail.recipients),
+            mail.dsn,
+            list(form.blocks),
+            form.size_bytes,
+            form.eight_bit,
+            form.utf8_header,
+            self.link.number_of(form.rest),
+            transaction.has_begun,
+        )
+        self.link.tell(call)
+
+    def _withdraw(self, transaction: Transaction) -> None:
+        if (ticket := self._tickets.pop(transaction, None)) is not None:
+            self._permits.release(transaction.mail.id, ticket)
+
+    async def _wait_sent(self, transaction: Transaction, followers: Followers | None) -> calls.Sent:
+        """Act on the worker's events until `transaction` has ended."""
         while True:
-            progress: calls.Wanted | calls.Sent = _decode_progress(await self.link.wait_result(number))
-            if isinstance(progress, calls.Sent):
-                return progress
-            self.link.tell(calls.TextPieces(self.number, await _read_ahead(form, progress)))
+            while not self._events:
+                if self._is_lost:
+                    raise WorkerLost
+                self._has_events.clear()
+                await self._has_events.wait()
+            match event := self._events.popleft():
+                case calls.Sent():
+                    return event
+                case calls.Wanted():
+                    self.link.tell(calls.TextPieces(self.number, await _read_ahead(transaction.form, event)))
+                case calls.Returned():
+                    assert followers is not None
+                    [follower] = [each for each, ticket in self._tickets.items() if ticket == event.ticket]
+                    self._withdraw(follower)
+                    followers.give_back(follower)
+
+    def _halt(self, state: calls.ConnectionFacts, followers: Followers | None) -> None:
+        """Give back the followers that the worker has dropped. One that has begun stays, and `run` gives it again."""
+        self._halts += 1
+        self.take_state(state)
+        for place, follower in reversed(list(enumerate(self._tickets))):
+            assert followers is not None
+            self._withdraw(follower)
+            if place == 0 and state.has_follower:
+                follower.has_begun = True
+            else:
+                followers.give_back(follower)
 
     def quit(self) -> None:
         self._broken = "closed"
+        self.connection_lost(None)
+        for transaction in list(self._tickets):
+            self._withdraw(transaction)
         if self.link.sessions.pop(self.number, None) is not None:
             self.link.tell(calls.Close(self.number))
 
@@ -129,155 +175,15 @@ class RemoteConnection(SmtpConnection):
     def take_event(self, event: Event) -> None:
         if isinstance(event, calls.Broken):
             self._is_usable = False
-            self._wake()
-        elif self.pipeline is not None:
-            self.pipeline.take_event(event)
-        else:
-            raise FrameError(f"{type(event).__name__} without an offer")
+            self.wake()
+        elif self._tickets:
+            self._events.append(event)
+            self._has_events.set()
 
     def worker_lost(self) -> None:
+        self._is_lost = True
+        self._has_events.set()
         self._break("the worker has ended")
-        if self.pipeline is not None:
-            self.pipeline.end()
-
-
-class RemotePipeline:
-    """Offers jobs to the `Pipeline` of a session in a worker, and concludes those that it delivers.
-
-    The worker cannot take a job at the moment of a final dot, so it is given some in advance: when at least as many
-    wait as there are connections, as in `Pipeline`.
-    """
-
-    def __init__(
-        self, source: WorkSource, queue: DestinationQueue, connection: RemoteConnection, peer: RemoteHost
-    ) -> None:
-        self._source = source
-        self._queue = queue
-        self._connection = connection
-        self._peer = peer
-        self._loop = asyncio.get_running_loop()
-        self._offered: dict[int, Attempt] = {}
-        """By ticket, in order."""
-        self._offered_max = OFFERED_MAX if queue.pace is None else 1  # a paced attempt begins at its turn
-        self._is_quick = True
-        self._left: list[Attempt] = []
-        self._over: asyncio.Future[None] = self._loop.create_future()
-
-    async def run(self, first: Job) -> list[Attempt]:
-        """Deliver `first` and the next jobs, until none is due or one needs the slow path. Return those unfinished."""
-        connection = self._connection
-        connection.pipeline, connection.in_transaction = self, True
-        try:
-            self._offer_from(first)
-            await self._over
-        finally:
-            connection.pipeline, connection.in_transaction = None, False
-            rest = [self._withdraw(ticket) for ticket in list(self._offered)]
-        for attempt in reversed(rest):
-            if connection.link.lost:
-                note_lost(attempt.job)
-            self._source.put_back(attempt.job, first=True)
-        if rest:
-            self._source.kick(self._queue)
-        return self._left
-
-    def end(self) -> None:
-        """Make `run` return. The jobs that are still offered are put back."""
-        if not self._over.done():
-            self._over.set_result(None)
-
-    def take_event(self, event: calls.Delivered | calls.Returned | calls.PipelineLeft) -> None:
-        """Handle the worker's report on offered jobs."""
-        if self._over.done():
-            return
-        match event:
-            case calls.Delivered():
-                self._delivered(event)
-            case calls.Returned():
-                self._source.put_back(self._withdraw(event.ticket).job, first=True)
-                self._source.kick(self._queue)
-                if not self._offered:
-                    self.end()
-            case calls.PipelineLeft():
-                self._connection.stops += 1
-                self._connection.take_state(event.state)
-                for ticket, stage, unsent in event.left:
-                    attempt = self._withdraw(ticket)
-                    attempt.stage, attempt.unsent = stage, unsent
-                    self._left.append(attempt)
-                self.end()
-
-    def _delivered(self, event: calls.Delivered) -> None:
-        answered = list(zip(self._offered[event.ticket].job.recipients, event.answers, strict=True))
-        attempt = self._withdraw(event.ticket)
-        assert attempt.content is not None
-        self._connection.take_state(event.state)
-        self._source.conclude(attempt.job, answered, attempt.content, self._peer, event.seconds)
-        self._source.session_worked(self._queue)
-        self._is_quick = event.seconds < QUICK_S
-        self._offer_from(self._next_job())
-
-    def _next_job(self) -> Job | None:
-        queue, count = self._queue, len(self._offered)
-        if (
-            not self._connection.usable
-            or count >= self._offered_max
-            or (count > 1 and not self._is_quick)
-            or is_slice_over(self._connection, queue)
-            or (count and len(queue.ready) < queue.connections)
-        ):
-            return None
-        return self._source.take(queue)
-
-    def _offer_from(self, job: Job | None) -> None:
-        source, queue, offered = self._source, self._queue, self._offered
-        while job is not None:
-            attempt = Attempt(job, self._loop.time())
-            if leaving := self._prepare(attempt):
-                self._offer(attempt, *leaving)
-                job = self._next_job()
-                continue
-            if offered:
-                self._offered_max = 1  # it is taken again when the others have ended, or by another connection
-                source.put_back(job, first=True)
-                source.kick(queue)
-            else:
-                self._left.append(attempt)
-            break
-        if not offered:
-            self.end()
-
-    def _prepare(self, attempt: Attempt) -> tuple[MessageInfo, Sequence[bytes]] | None:
-        """Set the attempt's content. Return the message as it leaves, or None if it needs the slow path."""
-        job = attempt.job
-        if not is_simple(job) or job.item.workers_lost:
-            return None
-        content = attempt.content = self._source.body_in_memory(job.item.info)
-        if content is None:
-            return None
-        if not job.queue.rewrites:
-            return job.item.info, content
-        with contextlib.suppress(Exception):  # the slow path hits the same error, and reports it
-            attempt.rewritten = self._source.rewriter.at_once(job.item.info, content, job.queue.destination.send_as)
-        return attempt.rewritten
-
-    def _offer(self, attempt: Attempt, info: MessageInfo, content: Sequence[bytes]) -> None:
-        """Offer the job as a message that has no other recipients."""
-        connection, job = self._connection, attempt.job
-        recipients = tuple([Recipient(place, each.address) for place, each in enumerate(job.recipients)])
-        dsn = dsn_for(info.dsn, (each.ordinal for each in job.recipients))
-        info = msgspec.structs.replace(info, recipients=recipients, dsn=dsn, provenance=None)
-        ticket = connection.permits.issue(info.id, valid=job.current)
-        self._source.taken_ahead += bool(self._offered)
-        self._offered[ticket] = attempt
-        offer = calls.Offer(connection.number, connection.stops, ticket, info, self._queue.messages_per_connection)
-        connection.link.offer(offer, content)
-
-    def _withdraw(self, ticket: int) -> Attempt:
-        attempt = self._offered.pop(ticket)
-        self._source.taken_ahead -= bool(self._offered)
-        self._connection.permits.release(attempt.job.item.info.id, ticket)
-        return attempt
 
 
 class RemoteSmtpCourier(SmtpCourier):
@@ -287,18 +193,14 @@ class RemoteSmtpCourier(SmtpCourier):
         super().__init__(source, queue, timeouts)
         self._alone = alone
 
-    async def _run_pipeline(self, connection: SmtpConnection) -> list[Attempt]:
-        assert isinstance(connection, RemoteConnection)
-        while connection.usable and connection.allows_fast_path and not self._source.draining:
-            if is_slice_over(connection, self._queue):
-                break
-            job = self._source.take(self._queue)
-            if job is None:
-                if not await self._idle(connection):
-                    break
-            elif left := await RemotePipeline(self._source, self._queue, connection, self._peer).run(job):
-                return left
-        return []
+    def _is_simple(self, job: Job) -> bool:
+        return not job.item.workers_lost and super()._is_simple(job)
+
+    async def _handle_error(self, job: Job, error: Exception, pending: Sequence[Recipient], answered: Answered) -> bool:
+        if isinstance(error, WorkerLost):
+            for each in (job, *(follower.job for follower in self._followers)):
+                note_lost(each)
+        return await super()._handle_error(job, error, pending, answered)
 
     def _leave(self, *, politely: bool = True) -> None:
         connection = self._connection
@@ -312,14 +214,10 @@ class RemoteSmtpCourier(SmtpCourier):
         text: AttemptText,
         pending: list[Recipient],
         answered: Answered,
-        begun: Attempt | None,
+        begun: SimpleAttempt | None,
     ) -> None:
-        try:
-            async with _turn(self._alone) if job.item.workers_lost >= ALONE_FROM else contextlib.nullcontext():
-                await super()._transactions(job, text, pending, answered, begun)
-        except WorkerLost:
-            note_lost(job)
-            raise
+        async with _turn(self._alone) if job.item.workers_lost >= ALONE_FROM else contextlib.nullcontext():
+            await super()._transactions(job, text, pending, answered, begun)
         job.item.workers_lost = 0  # a worker has survived it, so the earlier ones ended for other reasons
 
 

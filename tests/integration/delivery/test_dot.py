@@ -14,7 +14,7 @@ import uvloop
 from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import Abandoned, DeliveryStatus
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.session import Server
+from smtpraft.delivery.smtp.connection import Server
 from tests.integration.delivery.transactions import (
     CONTENT,
     IMPATIENT,

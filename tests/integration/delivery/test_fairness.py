@@ -18,7 +18,7 @@ from msgspec.structs import replace as replace_fields
 
 from smtpraft.config import RouteSettings
 from smtpraft.delivery import dispatcher, queues
-from smtpraft.delivery.couriers import local, pipeline
+from smtpraft.delivery.couriers import local, simple
 from smtpraft.delivery.couriers import smtp as smtp_courier
 from smtpraft.delivery.poison.guard import PoisonGuard
 from smtpraft.delivery.routes import routes_of
@@ -75,8 +75,8 @@ async def site(rig, monkeypatch):
     monkeypatch.setattr(parts, "CACHE_BYTES_MAX", TEXTS_BYTES)
     monkeypatch.setattr(memory, "UNCOUNTED_BYTES_MAX", 100)
     monkeypatch.setattr(smtp_courier, "LARGE_BYTES", MEDIUM)
-    monkeypatch.setattr(pipeline, "SMALL_BYTES", SMALL)
-    monkeypatch.setattr(pipeline, "COPIES_BYTES_MAX", 10 * SMALL)
+    monkeypatch.setattr(simple, "SMALL_BYTES", SMALL)
+    monkeypatch.setattr(simple, "COPIES_BYTES_MAX", 10 * SMALL)
     rig.queue = NotifyingQueue()
     async with contextlib.AsyncExitStack() as stack:
         store = await stack.enter_async_context(Sink(lmtp=True, port=reserved_port(), delay_s={"dot": 0.2}))
@@ -337,7 +337,7 @@ async def test_a_courier_that_is_displaced_just_as_its_session_opens_ends_all_th
 @pytest.mark.parametrize("event", ["nothing", "deleted", "suspended", "outage", "rerouted", "stop"])
 async def test_thousands_of_large_jobs_are_set_aside_once_and_none_is_forgotten(rig, monkeypatch, event):
     monkeypatch.setattr(smtp_courier, "LARGE_BYTES", 10)
-    monkeypatch.setattr(pipeline, "SMALL_BYTES", 10)
+    monkeypatch.setattr(simple, "SMALL_BYTES", 10)
     count = 1500 if event in ("nothing", "rerouted", "stop") else 100
     async with Sink(delay_s={"dot": 1.0}) as first, Sink() as second, rig.deliver(("*", first.url)) as delivery:
         set_aside, calls = delivery.set_aside, []

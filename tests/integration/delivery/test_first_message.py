@@ -85,7 +85,7 @@ async def test_a_text_is_sent_the_same(rig: DeliveryRig, lmtp: bool, extensions:
 
 
 @pytest.mark.parametrize("kind", ["SMTP", "TLS", "LMTP"])
-async def test_first_messages_take_the_pipeline(rig: DeliveryRig, kind: str) -> None:
+async def test_first_messages_need_no_full_attempt(rig: DeliveryRig, kind: str) -> None:
     sink = Sink(lmtp=kind == "LMTP", tls=context(Authority().issue("mx.example.org")) if kind == "TLS" else None)
     async with sink, deliver(rig, [sink], connections_per_route=1, messages_per_connection=1) as delivery:
         rig.queue.commit([BOTH] * 3)

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from smtpraft.config import RouteSettings
 from smtpraft.delivery import laststep
 from smtpraft.delivery.http import connection
-from smtpraft.delivery.smtp.client import SEALED_BYTES_MAX
 from smtpraft.delivery.texts import parts
+from smtpraft.protocols.tls.layer import RECORD_BYTES_MAX
 from smtpraft.spool.types import Expansion, Forwarded, Provenance, RecipientState
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import A, DeliveryRig, bounce_of, report_of, tried
@@ -439,7 +439,7 @@ async def test_a_lease_that_is_lost_when_only_the_last_byte_is_left_completes_no
         assert (program.open_connections, delivery.metrics.abandoned, rig.queue.outcomes) == (0, 1, [])
     (request,) = program.requests
     # The program can read nothing of a TLS record that lacks a byte.
-    assert request.missing_bytes == (SEALED_BYTES_MAX if program.url.startswith("https") else 1)
+    assert request.missing_bytes == (RECORD_BYTES_MAX if program.url.startswith("https") else 1)
 
 
 @pytest.mark.parametrize("event", ["lease lost", "deleted", "held", "no majority"])

@@ -15,7 +15,7 @@ from smtpraft.delivery.attempt import TextUnavailable
 from smtpraft.delivery.content.text import PIECE_BYTES, Form
 from smtpraft.delivery.couriers.local import MaildirCourier
 from smtpraft.delivery.pieces import pieces_of
-from smtpraft.delivery.smtp import client
+from smtpraft.delivery.smtp import connection
 from smtpraft.delivery.texts import files, parts, stored
 from smtpraft.errors import Stopped
 from smtpraft.runtime.sandbox import InProcess
@@ -112,7 +112,7 @@ async def test_a_planted_bug_that_sends_the_dot_after_a_short_read_is_caught(tmp
             async for piece in pieces_of(form):
                 yield piece
 
-    monkeypatch.setattr(client, "pieces_of", ends_at_a_short_read)
+    monkeypatch.setattr(connection, "pieces_of", ends_at_a_short_read)
     with pytest.raises(AssertionError, match=r"assert \[Received"):
         await defers_and_then_delivers(rig, cut_short, PLACES["last"], "DATA")
 

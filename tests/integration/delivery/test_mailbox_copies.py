@@ -17,7 +17,6 @@ from smtpraft.delivery.copies.files import read_copies
 from smtpraft.delivery.copies.folder import COVERAGE_FILE, CopyFolder
 from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.routes import Routes
-from smtpraft.features import Feature
 from smtpraft.node.monitoring.copies import copies_view
 from tests.rig.parts.delivery import DeliveryRig
 from tests.rig.parts.fake_queue import CONTENT
@@ -214,35 +213,6 @@ async def test_copies_can_be_turned_off(rig: DeliveryRig, path: Path) -> None:
             rig.queue.accept(["ann@example.org"], text)
         await rig.queue.wait_empty()
     assert files_in(path.parent) == []
-
-
-async def test_below_the_level_nothing_is_written_and_the_reason_is_given(
-    rig: DeliveryRig, path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(keeper, "LEVEL_WAIT_S", 0.0)
-    rig.level = Feature.MAILBOX_COPIES - 1
-    async with (
-        Sink(lmtp=True) as sink,
-        copying(rig, CopyFolder(path, 0)) as copies,
-        rig.deliver(("*", sink.url), **KEEP),
-    ):
-        for text in ("short", "long"):
-            rig.queue.accept(["ann@example.org"], TEXTS[text])
-        await rig.queue.wait_empty()
-    missing = copies.state().missing
-    assert (missing.count, missing.reason, files_in(path.parent)) == (2, keeper.LEVEL_TOO_LOW, [])
-
-
-async def test_the_first_mail_of_a_new_cluster_is_copied_once_the_level_has_risen(
-    rig: DeliveryRig, path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(keeper, "LEVEL_WAIT_S", 3600.0)
-    rig.level = 1
-    async with Sink(lmtp=True) as sink, copying(rig, CopyFolder(path, 0)), rig.deliver(("*", sink.url), **KEEP):
-        info = rig.queue.accept(["ann@example.org"])
-        await rig.queue.wait_empty()
-        rig.level = Feature.MAILBOX_COPIES
-    assert copied(path) == [(info.id, "ann@example.org", CONTENT)]
 
 
 async def test_a_hung_disk_delays_no_delivery_and_each_copy_is_written_or_counted(

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import DeliverySettings, RouteSettings, RuleSettings, SmtpSettings
-from smtpraft.features import Feature
 from smtpraft.policy.rules.listindex import ListIndex
 from smtpraft.policy.rules.queued import AddressRules
 from smtpraft.spool.client import SpoolClient
@@ -80,12 +79,11 @@ async def running(
     send_as: str = ACCOUNT,
     by_mx: bool = False,
     rules: Sequence[RuleSettings] = (),
-    level: int = LEVEL,
     **settings: float,
 ) -> AsyncIterator[Site]:
     bench, node, loop = AppliedSpool(str(folder / "queue.db")), FakeNode(), asyncio.get_running_loop()
     bench.raise_level()
-    bench.journal.level, node.node_id, machine = level, A, bench.machine
+    bench.journal.level, node.node_id, machine = LEVEL, A, bench.machine
     machine._monotonic, machine._clock = loop.time, (machine._clock[0], loop.time())
     client = SpoolClient(Timed(bench), machine)
     client.attach(loop)
@@ -104,7 +102,6 @@ async def running(
             data_dir=str(folder),
             rng=random.Random(1),
             local_domains=["example.org"],
-            level=lambda: level,
             discarding_rule=AddressRules(SmtpSettings(rules=list(rules)), ListIndex(), lambda _: ()).discarding_rule,
         )
         delivery.origins.use([FRIEND])
@@ -182,13 +179,13 @@ async def test_failed_mail_is_kept_unless_all_who_must_hear_of_it_do(tmp_path: P
     assert (counts["lost"], counts["lost_routine"]) == (lost, routine)
 
 
-async def test_the_accounts_notification_names_the_sender_and_both_are_told_at_an_older_level(tmp_path: Path) -> None:
+async def test_the_accounts_notification_names_the_sender(tmp_path: Path) -> None:
     envelope = replace(SENDERS["trusted"], recipients=("wrong@far.example",))
-    async with running(tmp_path, refusing(lambda _: OK), level=Feature.COPIED_NOTICES - 1) as site:
+    async with running(tmp_path, refusing(lambda _: OK)) as site:
         await site.send(envelope)
         await site.rest()
-    (mail,) = site.outside.received
-    assert (mail.recipients, TEXT in mail.content) == ([ACCOUNT, envelope.sender], False)
+    (mail,) = [each for each in site.outside.received if each.recipients == [ACCOUNT]]
+    assert TEXT not in mail.content
     words = email.message_from_bytes(mail.content).get_payload(0).get_payload().split()
     assert f"a message from <{envelope.sender}>" in " ".join(words)
 

@@ -13,7 +13,6 @@ import pytest
 
 from smtpraft.delivery import reporter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
-from smtpraft.features import Feature
 from smtpraft.spool.reports import fits_one_command
 from smtpraft.spool.types import DsnRequest, RecipientState
 from tests.rig.cluster.served import served
@@ -118,17 +117,6 @@ async def test_a_delay_is_notified_once_if_requested(rig: DeliveryRig) -> None:
     assert message["Subject"] == "Delayed Mail (still being retried)"
     assert (recipient["Final-Recipient"], recipient["Action"]) == (f"rfc822; {A}", "delayed")
     assert recipient["Will-Retry-Until"]
-
-
-async def test_an_older_node_in_the_cluster_disables_the_new_notifications(rig: DeliveryRig) -> None:
-    rig.level = Feature.NOTICES - 1
-    async with (
-        Sink(refuses("451 4.7.1 later")) as sink,
-        rig.deliver(("*", sink.url), retry_s=[0.1], expire_s=3600.0, delay_notice_s=0.2),
-    ):
-        rig.queue.accept([A])
-        await sink.wait(lambda: all(m.recipients[0].attempts >= 6 for m in rig.queue.infos.values()), 20)
-    assert rig.queue.bounces == []
 
 
 @pytest.mark.nodes

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.virtual_time
 RECIPIENTS = [f"u{number}@example.org" for number in range(6)]
 
 # The kind of session, the stage, and the number of the message that is at that stage. Message 0 opens the session,
-# message 1 is the first of the pipeline, and the envelope of message 2 follows a final dot.
+# message 1 is the first to have a follower, and the envelope of message 2 follows a final dot.
 MOMENTS = [
     *[("tls", stage, 0) for stage in ("connect", "hello", "starttls", "data")],
     *[("stepwise", stage, 1) for stage in ("mail", "rcpt", "data")],
@@ -95,7 +95,7 @@ async def test_no_dot_leaves_without_lease_and_contact(
 async def test_no_dot_leaves_for_a_revoked_message(
     rig: DeliveryRig, kind: str, stage: str, number: int, cause: str, ahead: int
 ) -> None:
-    """`ahead` messages are before it that have no dot yet. In the pipeline, the worker may already have it."""
+    """`ahead` messages are before it that have no dot yet. The worker may already have it, as a follower."""
     infos = [rig.queue.accept([recipient], silent=True) for recipient in RECIPIENTS]
     info = infos[number + (stage == "dot") + ahead]
     revoke = {

@@ -11,7 +11,6 @@ from smtpraft.delivery.content.lines import PiecewiseSurvey
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, OutcomeBuilder
 from smtpraft.delivery.schedule.destination import AWAITING_TRIAL_MAX
 from smtpraft.errors import NotReplicated
-from smtpraft.features import Feature
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox, StepFailed, StepKilled
 from smtpraft.spool.types import DsnRequest, MessageInfo, RecipientState
 from tests.integration.delivery.failing_sandbox import EIGHT_BIT, Scripted
@@ -125,14 +124,6 @@ async def test_released_poison_gets_a_trial_run_again(rig: DeliveryRig) -> None:
         await rig.queue.wait_empty()
     assert rig.sandbox.steps == {"rehearsal": 3}
     assert len(sink.received) == 1
-
-
-async def test_beside_an_older_release_poison_is_held_without_the_mark(rig: DeliveryRig) -> None:
-    rig.level = Feature.POISON - 1
-    async with Sink() as sink, rig.deliver(("*", sink.url)):
-        taken_over(rig, POISON)
-        await wait_only_held(rig)
-    assert not rig.queue.poison
 
 
 @pytest.mark.virtual_time

@@ -16,7 +16,7 @@ from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.attempt import DeliveryStatus, DestinationFailed, OutgoingMail
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.session import Server, Timeouts
+from smtpraft.delivery.smtp.connection import Server, Timeouts
 from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.requirements import Check, TlsRequirements, Use

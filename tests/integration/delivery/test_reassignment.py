@@ -16,14 +16,13 @@ import pytest
 
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, unreached
 from smtpraft.delivery.delivery import Delivery
-from smtpraft.delivery.http.connection import HttpConnection
+from smtpraft.delivery.http.connection import HttpConnection, ProgramConnector
 from smtpraft.delivery.reachability.probes import PROBE, Finding, ProbeRequest
 from smtpraft.delivery.reachability.reassignment import CUT_S, REST_S, WATCHED_S
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.session import Server
+from smtpraft.delivery.smtp.connection import Server
 from smtpraft.delivery.smtp.sites import Sites
 from smtpraft.delivery.smtp.source import SourceAddresses
-from smtpraft.features import Feature
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from smtpraft.spool.types import RecipientState
 from smtpraft.types import NodeId
@@ -318,22 +317,17 @@ async def test_a_destination_that_comes_back_for_all_moves_nothing(three: Three)
 @pytest.mark.nodes
 @sizes("count", short=100, long=3000)
 async def test_dead_destinations_at_most_double_the_attempts_and_add_no_entry(tmp_path: Path, count: int) -> None:
-    async def counts(level: int) -> tuple[int, int]:
-        three = Three(tmp_path)
-        three.fault = lambda node: 0.0
-        for rig in three.rigs.values():
-            rig.level = level
-        async with Sink() as sink, three.deliver(("*", "mx:"), retry_jitter_percent=0):
-            lead_domains(three, sink)
-            for number in range(count):
-                three.first.accept([f"u@d{number}.example"])
-            await asyncio.sleep(1.5 * RETRY_S[0])
-            assert not three.moved
-            return sum(three.connects.values()), len(three.first.outcomes)
-
-    (attempts, results), (attempts_now, results_now) = await counts(Feature.MOVES - 1), await counts(Feature.MOVES)
-    assert attempts == results == results_now == 2 * count
-    assert attempts < attempts_now <= 2 * attempts
+    three = Three(tmp_path)
+    three.fault = lambda node: 0.0
+    async with Sink() as sink, three.deliver(("*", "mx:"), retry_jitter_percent=0):
+        lead_domains(three, sink)
+        for number in range(count):
+            three.first.accept([f"u@d{number}.example"])
+        await asyncio.sleep(1.5 * RETRY_S[0])
+        assert not three.moved
+        attempts = 2 * count  # the first, and one retry
+        assert len(three.first.outcomes) == attempts
+        assert attempts < sum(three.connects.values()) <= 2 * attempts
 
 
 async def test_mail_does_not_go_round_in_circles(three: Three) -> None:
@@ -400,14 +394,14 @@ async def test_a_peer_probes_only_what_its_own_settings_allow(three: Three) -> N
 async def test_mail_for_a_program_leaves_by_a_peer_whose_probe_sends_no_request(
     three: Three, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    open_connection = HttpConnection.open
+    open_connection = ProgramConnector.__call__
 
-    async def open_unless_cut_off(server: Server, *, hostname: str, **options: Any) -> HttpConnection:
+    async def open_unless_cut_off(connector, server: Server, *, hostname: str, **options: Any) -> HttpConnection:
         if hostname == ME:
             raise DestinationFailed(unreached(CONNECT_STATUS, "Network is unreachable", "connect"))
-        return await open_connection(server, hostname=hostname, **options)
+        return await open_connection(connector, server, hostname=hostname, **options)
 
-    monkeypatch.setattr(HttpConnection, "open", open_unless_cut_off)
+    monkeypatch.setattr(ProgramConnector, "__call__", open_unless_cut_off)
     async with HttpReceiver() as program, three.deliver(("*", program.url)):
         addresses = [f"u{number}@example.org" for number in range(10)]
         for address in addresses:

@@ -91,7 +91,7 @@ async def test_recipients_are_grouped_by_route(rig: DeliveryRig) -> None:
 
 
 async def test_a_transaction_has_at_most_fifty_recipients(rig: DeliveryRig) -> None:
-    """Amazon SES refuses a message with more. The addresses are so short that 60 would fit the pipeline's envelope."""
+    """Amazon SES refuses a message with more. The addresses are so short that 60 would fit a follower's envelope."""
     async with Sink() as sink, rig.deliver(("*", sink.url), connections_per_route=1):
         for count in (1, 50, 60, 120):
             rig.queue.commit([[f"u{i}@x.example" for i in range(count)]], CONTENT)

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from smtpraft.delivery.attempt import DeliveryStatus
-from smtpraft.delivery.smtp.session import Timeouts
+from smtpraft.delivery.smtp.connection import Timeouts
 from tests.integration.delivery.transactions import CONTENT, IMPATIENT, TIMEOUTS, connected, send, transaction, when
 from tests.rig.clock import Clock
 from tests.rig.servers.smtp_server import DISCONNECT, EXTENSIONS, HANG, OK, Sink
@@ -354,8 +354,10 @@ async def test_an_idle_connection_reports_when_the_server_closes_it() -> None:
     async with Sink() as sink:
         connection = await connected(sink)
         await connection.send(transaction())
-        connection.lost = asyncio.get_running_loop().create_future()
-    await asyncio.wait_for(connection.lost, LIMIT_S)
+        idle = asyncio.create_task(connection.wait_idle(2 * LIMIT_S))
+        await asyncio.sleep(0)
+        assert not idle.done()
+    await asyncio.wait_for(idle, LIMIT_S)
     assert not connection.usable
 
 

@@ -49,7 +49,6 @@ class DeliveryRig:
             hostname="mx.example.org",
             data_dir=str(self._tmp_path),
             rng=random.Random(1),
-            level=lambda: self.bench.journal.level,
         )
         delivery.origins.use(["10.0.0.0/8", "::1/128"])
         await delivery.start()

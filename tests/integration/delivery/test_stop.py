@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION
+from smtpraft.delivery.smtp.transaction import RECIPIENTS_PER_TRANSACTION
 from smtpraft.spool.types import DsnRequest, MessageInfo, RecipientState
 from tests.rig.parts.delivery import DeliveryRig
 from tests.rig.servers.smtp_server import HANG, OK, Sink

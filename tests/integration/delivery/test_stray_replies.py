@@ -8,7 +8,6 @@ import pytest
 
 from smtpraft.spool.types import RecipientState
 from tests.rig.parts.delivery import DeliveryRig
-from tests.rig.parts.fake_queue import CONTENT
 from tests.rig.servers.smtp_server import OK, Sink
 
 pytestmark = pytest.mark.virtual_time
@@ -18,24 +17,16 @@ UNKNOWN = "550 5.1.1 unknown"
 DELIVERED, FAILED = RecipientState.DELIVERED, RecipientState.FAILED
 
 
-def queue_all(rig: DeliveryRig, jobs: str, envelopes: list[list[str]]) -> None:
-    if jobs == "fast":
-        rig.queue.commit(envelopes, CONTENT)
-    else:
-        for recipients in envelopes:
-            rig.queue.accept(recipients)
-
-
 def ends(rig: DeliveryRig) -> dict[str, tuple[RecipientState, int]]:
     """Return each recipient's last state, and its number of attempts."""
     return {each.address: (each.state, each.attempts) for info in rig.queue.ended.values() for each in info.recipients}
 
 
-@pytest.mark.parametrize("jobs", ["fast", "ordinary", "worker"])
+@pytest.mark.parametrize("has_worker", [False, True])
 @pytest.mark.parametrize("comes", ["at once", "late"])
 @pytest.mark.parametrize("following", ["good", "bad", "good bad", "bad good", "good bad good"])
 async def test_the_message_behind_a_stray_reply_has_its_own_result_at_the_first_attempt(
-    rig: DeliveryRig, jobs: str, extensions: tuple[str, ...], comes: str, following: str
+    rig: DeliveryRig, has_worker: bool, extensions: tuple[str, ...], comes: str, following: str
 ) -> None:
     """The refusal of the third message has a 250 behind it. A late one comes when the next envelope has left."""
     last, is_owed = "", False
@@ -57,12 +48,12 @@ async def test_the_message_behind_a_stray_reply_has_its_own_result_at_the_first_
 
     behind = [f"{name}{place}@example.org" for place, name in enumerate(following.split())]
     envelopes = [["good-a@example.org"], ["good-b@example.org"], ["spam@example.org"], behind, ["good-z@example.org"]]
-    rig.has_worker = jobs == "worker"
+    rig.has_worker = has_worker
     async with (
         Sink(rule, extensions=extensions, delay_s={"dot": 0.001}) as sink,
         rig.deliver(("*", sink.url), connections_per_route=1),
     ):
-        queue_all(rig, jobs, envelopes)
+        rig.queue.commit(envelopes)
         await rig.queue.wait_empty()
     everybody = [address for recipients in envelopes for address in recipients]
     good = [address for address in everybody if address.startswith("good")]
@@ -86,20 +77,20 @@ async def test_a_stray_reply_among_those_to_rcpt_returns_no_other_recipient(
     assert [received.recipients for received in sink.received] == [["good@example.org"]]
 
 
-@pytest.mark.parametrize("jobs", ["fast", "ordinary", "worker"])
+@pytest.mark.parametrize("has_worker", [False, True])
 @pytest.mark.parametrize("first", ["552 5.2.2 full", "250 2.0.0 saved"])
 @pytest.mark.parametrize("second", [OK, "451 4.2.0 later"])
 async def test_a_stray_reply_of_a_mail_store_is_no_receipt(
-    rig: DeliveryRig, jobs: str, first: str, second: str
+    rig: DeliveryRig, has_worker: bool, first: str, second: str
 ) -> None:
     """LMTP has a reply for each recipient, so the second recipient reads the stray one."""
     replies = {"first@example.org": first + STRAY, "second@example.org": second}
-    rig.has_worker = jobs == "worker"
+    rig.has_worker = has_worker
     async with (
         Sink(lambda stage, said: replies.pop(said, OK) if stage == "dot" else OK, lmtp=True) as sink,
         rig.deliver(("*", sink.url)),
     ):
-        queue_all(rig, jobs, [list(replies)])
+        rig.queue.commit([list(replies)])
         await rig.queue.wait_empty()
     assert ends(rig) == {
         "first@example.org": (DELIVERED if first.startswith("2") else FAILED, 1),
@@ -112,6 +103,6 @@ async def test_a_server_that_defers_at_data_keeps_its_connection(rig: DeliveryRi
     """It may be asking for less. A deferral that was meant for another recipient returns no mail."""
     sink = Sink(lambda stage, said: "451 4.7.0 slow down" if stage == "data" else OK)
     async with sink, rig.deliver(("*", sink.url), connections_per_route=1, retry_s=[600.0]):
-        queue_all(rig, "ordinary", [["a@example.org", "b@example.org"]] * 3)
+        rig.queue.commit([["a@example.org", "b@example.org"]] * 3)
         await rig.queue.wait(lambda: len(rig.queue.outcomes) == 3)
     assert [session.commands.count("DATA") for session in sink.sessions] == [3]

@@ -21,8 +21,8 @@ from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.internet.mx import HostOrder
 from smtpraft.delivery.internet.tls_policy import requirements_of
 from smtpraft.delivery.smtp.client import SmtpConnection
+from smtpraft.delivery.smtp.connection import Server, Timeouts
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
-from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.tls.client import FAILED_KEPT_S, FAILING_GAP_S, PATIENCE_S, TlsClient
 from smtpraft.delivery.tls.requirements import IF_OFFERED, Check, TlsRequirements, Use
 from smtpraft.protocols.dns.message import Tlsa
@@ -163,7 +163,7 @@ async def test_after_a_refusal_in_plain_text_tls_is_tried_again(
         assert answer.verdict is verdict
         connection.quit()
         connection = await opened(sink, tls=tls)
-        assert connection.is_secure
+        assert connection.security.startswith("TLS")
         connection.quit()
 
 

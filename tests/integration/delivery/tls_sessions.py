@@ -8,7 +8,7 @@ from smtpraft.delivery.attempt import OutgoingMail
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.session import Server
+from smtpraft.delivery.smtp.connection import Server
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.requirements import IF_OFFERED, Check, TlsRequirements, Use
 from smtpraft.protocols.dns.message import Tlsa

@@ -8,8 +8,8 @@ from smtpraft.delivery.attempt import OutgoingMail, RecipientResult
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.routes import parse_destination
 from smtpraft.delivery.smtp.client import SmtpConnection
+from smtpraft.delivery.smtp.connection import Timeouts
 from smtpraft.delivery.smtp.servers import Servers
-from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.tls.client import TlsClient
 from tests.rig.clock import HOUR_S
 from tests.rig.servers.smtp_server import EXTENSIONS, OK, Rule, Sink

@@ -259,15 +259,15 @@ CLUSTER: Final = (
     Bug(
         "a final dot leaves without a lease",
         "delivery/delivery.py",
-        "        return self._node.lease_valid(laststep.VALID_S) and job.current and self.in_contact()",
-        "        return job.current",
+        "return lambda: self._node.lease_valid(laststep.VALID_S) and job.current and self._sends_dots",
+        "return lambda: job.current",
         needs="exile",
     ),
     Bug(
         "a final dot leaves for a message that is another node's by now",
         "delivery/delivery.py",
-        "        return self._node.lease_valid(laststep.VALID_S) and job.current and self.in_contact()",
-        "        return self._node.lease_valid(laststep.VALID_S) and self.in_contact()",
+        "return lambda: self._node.lease_valid(laststep.VALID_S) and job.current and self._sends_dots",
+        "return lambda: self._node.lease_valid(laststep.VALID_S) and self._sends_dots",
         needs="exile",
     ),
     Bug(
@@ -299,7 +299,7 @@ CLUSTER: Final = (
     ),
     Bug(
         "a server that leaves after the final dot has taken the message",
-        "delivery/smtp/client.py",
+        "delivery/smtp/transaction.py",
         "            answers += [deferred(GONE_STATUS, text, END_OF_DATA)] * (wanted - len(answers))",
         '            answers += [RecipientResult(DeliveryStatus.DELIVERED, 250, "2.0.0", text)]'
         " * (wanted - len(answers))",

@@ -1,4 +1,4 @@
-"""Bugs on the fast path: the reply at commit, the compiled lane, round and ledger, and the pipeline of deliveries."""
+"""Bugs on the fast path: the reply at commit, the compiled lane, round and ledger, and the SMTP client."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _CLIENT: Final = "spool/client.py"
 _LANE: Final = "cluster/commands/lane.py"
 _ROUND: Final = "cluster/replication/_fastready.pyx"
 _LEDGER: Final = "spool/_fastapply.pyx"
-_PIPELINE: Final = "delivery/couriers/pipeline.py"
+_TRANSACTION: Final = "delivery/smtp/transaction.py"
 
 LANE: Final = (
     # The reply at commit.
@@ -136,50 +136,46 @@ LANE: Final = (
         "        node = self.nodes[row.owner]\n",
         "        node = self.own_node\n",
     ),
-    # The pipeline.
+    # The SMTP client.
     Bug(
-        "the pipeline sends a final dot without a lease",
-        _PIPELINE,
-        "return self._source.may_complete(self._current.job)",
-        "return True",
-        needs="exile",
-    ),
-    Bug(
-        "the pipeline stuffs no dots",
-        _PIPELINE,
-        "attempt.text = Stage.TEXT, text\n",
-        'attempt.text = Stage.TEXT, bytes(text).replace(b"\\r\\n..", b"\\r\\n.")\n',
+        "the client stuffs no dots",
+        _TRANSACTION,
+        "        self.replaced |= has_bare\n",
+        '        data = data.replace(b"\\r\\n..", b"\\r\\n.")\n',
         quick=True,
         needs="mail",
     ),
     Bug(
-        "the pipeline sends the text after a temporary refusal",
-        _PIPELINE,
-        "if reply.code // 100 != wanted:",
-        "if reply.code // 100 not in (wanted, 4):",
+        "the client takes a temporary refusal of a recipient for consent",
+        _TRANSACTION,
+        "if replies[number].code >= 300:",
+        "if replies[number].code >= 500:",
         needs="mail",
     ),
     Bug(
-        "the pipeline takes a refusal of the text for success",
-        _PIPELINE,
-        "            for place in range(count):\n",
-        "            for place in range(count):\n                replies[place] = replies[place]._replace(code=250)\n",
+        "the client takes a refusal of the text for success",
+        _TRANSACTION,
+        "answers.append(answer_of(reply, END_OF_DATA))",
+        "answers.append(answer_of(reply._replace(code=250), END_OF_DATA))",
         needs="mail",
     ),
     Bug(
-        "the pipeline records a delivery for the message behind",
-        _PIPELINE,
-        "        seconds = self._loop.time() - attempt.started\n",
-        "        if behind is not None and behind.envelope:\n"
-        "            attempt.job, behind.job = behind.job, attempt.job\n"
-        "        seconds = self._loop.time() - attempt.started\n",
+        "a delivery is recorded for the follower",
+        "delivery/couriers/smtp.py",
+        "                if are_delivered(answers):\n",
+        "                if self._followers:\n"
+        "                    job, self._followers[0].job = self._followers[0].job, job\n"
+        "                    answers = answers[:1] * len(job.recipients)\n"
+        "                if are_delivered(answers):\n",
         needs="backlog",
     ),
     Bug(
-        "the pipeline sends the text of the message behind",
-        _PIPELINE,
-        'b"".join((attempt.text, FINAL_DOT, following))',
-        'b"".join((*(behind and behind.blocks or [attempt.text]), FINAL_DOT, following))',
+        "the client sends the text of the follower",
+        "delivery/smtp/client.py",
+        "                follower = followers.take_follower()\n",
+        "                follower = followers.take_follower()\n"
+        "                if follower is not None:\n"
+        '                    last = DotStuffer().block(b"".join(follower.form.blocks)) + FINAL_DOT\n',
         needs="backlog",
     ),
 )

@@ -205,15 +205,8 @@ SERVICE: Final = (
         needs="workers",
     ),
     Bug(
-        "a worker's pipeline sends a final dot without a permit",
-        "workers/outgoing/fastpath.py",
-        "self._permits.may_send(self._tickets[job]) and self._permits.in_contact()",
-        "True",
-        needs="workers",
-    ),
-    Bug(
-        "a worker's slow path sends a final dot without a permit",
-        "workers/outgoing/service.py",
+        "a worker sends a final dot without a permit",
+        "workers/outgoing/transactions.py",
         "partial(self._permits.may_send, call.ticket)",
         "lambda: True",
         needs="workers",

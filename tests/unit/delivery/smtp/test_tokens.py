@@ -19,8 +19,8 @@ from smtpraft.control.tokens import CLAIM_MS, SharedTokens
 from smtpraft.delivery.attempt import DeliveryStatus, DestinationFailed, RecipientResult, Reply
 from smtpraft.delivery.credentials import Login, OAuthClient
 from smtpraft.delivery.routes import Routes
+from smtpraft.delivery.smtp.connection import Server
 from smtpraft.delivery.smtp.login import REFUSED_STATUS, log_in
-from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS, AccessTokens
 from smtpraft.errors import NotReplicated
 from smtpraft.spool.records import Space

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 
 from smtpraft.delivery.attempt import DeliveryStatus, OutgoingMail, RecipientResult, Reply, answer_of
 from smtpraft.delivery.content.text import Form, MailText
-from smtpraft.delivery.couriers.pipeline import plain_envelope
 from smtpraft.delivery.smtp.channel import (
     REPLY_BYTES_MAX,
     REPLY_LINE_BYTES_MAX,
@@ -19,8 +18,8 @@ from smtpraft.delivery.smtp.channel import (
     MalformedReply,
     ReplyParser,
 )
-from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan
 from smtpraft.delivery.smtp.session import Extensions
+from smtpraft.delivery.smtp.transaction import DotStuffer, Transaction
 
 LINES = st.lists(st.sampled_from([b".", b"..", b"", b"text", b".x", b"a.b", b"."]), max_size=8)
 NASTY = st.lists(st.sampled_from([b"\r", b"\n", b".", b"\r\n", b"x", b"\0", b"\r\n.\r\n", b"\n.\n"]), max_size=20)
@@ -188,15 +187,19 @@ def test_a_positive_reply_gives_a_whole_answer() -> None:
     )
 
 
-@pytest.mark.parametrize("extensions", [Extensions(), Extensions(True, True, True, True, 100, dsn=True)])
-def test_the_plain_envelope_is_the_planned_one_or_none(extensions: Extensions) -> None:
-    plain = "a+b@example.org"
-    addresses = (plain, "", '"a b"@example.org', "zoë@example.org", "a@b>\r\nRSET", "a@b\n")
-    for sender, recipient, count, size_bytes in product(addresses, addresses, (1, 2), (100, 101)):
-        recipients = [recipient, "other@example.org"][:count]
-        mail = OutgoingMail("", sender, recipients, MailText(()), bool, bool)
-        planned = EnvelopePlan(mail, Form((), size_bytes, False, False), extensions, "peer").commands
-        expected = (
-            b"".join([*planned, b"DATA\r\n"]) if planned and recipient == plain and sender in (plain, "") else b""
-        )
-        assert plain_envelope(sender, recipients, size_bytes, extensions) == expected
+def commands(sender: str, recipients: list[str], extensions: Extensions) -> bytes:
+    mail = OutgoingMail("", sender, recipients, MailText(()), bool, bool)
+    return b"".join(Transaction(mail, Form((), 100, False, False), extensions, "peer").commands)
+
+
+@pytest.mark.parametrize("bad", ["a@b>\r\nRSET", "a@b\n", "a@b\0", "zoë@example.org"])
+def test_an_address_that_a_server_must_not_get_is_in_no_command(bad: str) -> None:
+    good, extensions = "a+b@example.org", Extensions(size=True)
+    expected = b"MAIL FROM:<> SIZE=100\r\nRCPT TO:<a+b@example.org>\r\nDATA\r\n"
+    assert commands("", [bad, good], extensions) == commands("", [good, ""], extensions) == expected
+    assert commands(bad, [good], extensions) == commands(good, [bad], extensions) == b""
+
+
+def test_a_text_above_the_servers_limit_is_not_offered() -> None:
+    assert commands("", ["a@example.org"], Extensions(size_bytes_max=100))
+    assert not commands("", ["a@example.org"], Extensions(size_bytes_max=99))

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from smtpraft.delivery import laststep
-from smtpraft.delivery.couriers import pipeline
-from smtpraft.delivery.smtp.client import DotStuffer, SmtpConnection, Stage
+from smtpraft.delivery.smtp import client
+from smtpraft.delivery.smtp.client import SmtpConnection
+from smtpraft.delivery.smtp.transaction import DotStuffer
 from smtpraft.workers.outgoing.permits import PermitReader
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import DeliveryRig
@@ -73,7 +74,7 @@ async def test_the_next_envelope_leaves_with_the_dot_before_it(
     assert len(sink.sessions) == 1
     envelope = b"MAIL FROM:<sender@example.net> SIZE=%d\r\nRCPT TO:<u1@example.org>\r\nDATA\r\n" % len(CONTENT)
     together = [data for data in written if len(data) >= len(CONTENT + b".\r\n" + envelope)]
-    assert len(together) == COUNT - 2  # the first goes by a coroutine, and the last has none behind it
+    assert len(together) == COUNT - 2  # none follows the first and the last
     if tls is None:
         assert together[0].partition(b"\r\n.\r\n")[2] == envelope.replace(b"u1", b"u2")
 
@@ -119,7 +120,7 @@ async def test_a_refusal_is_attributed_to_the_right_message(rig: DeliveryRig, st
     assert len(sink.sessions) == 1
 
 
-@pytest.mark.parametrize("dot", [1, 2, 5], ids=["by a coroutine", "first of the pipeline", "later"])
+@pytest.mark.parametrize("dot", [1, 2, 5], ids=["first", "first with a follower", "later"])
 async def test_no_dot_leaves_after_a_pause_between_the_check_and_the_write(
     rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, dot: int, tls: ssl.SSLContext | None
 ) -> None:
@@ -203,7 +204,7 @@ async def test_a_partial_write_of_a_message_is_completed(
 async def test_a_message_does_not_wait_behind_a_silent_server(
     rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(client, "PATIENCE_S", 0.2)
     recipients = accept(rig)
     async with Sink(once("dot", HANG, 5)) as sink, rig.deliver(("*", sink.url), connections_per_route=2):
         await rig.queue.wait(lambda: len(rig.queue.outcomes) == COUNT - 1)
@@ -264,17 +265,17 @@ async def test_unusual_messages_keep_their_place(rig: DeliveryRig, unusual: Call
 
 
 @pytest.fixture
-def slow(monkeypatch: pytest.MonkeyPatch) -> list[Stage]:
-    """The stage at which the coroutines took over each transaction that they ran."""
-    stages: list[Stage] = []
+def slow(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The messages whose transaction has needed a full attempt."""
+    messages: list[str] = []
     send = SmtpConnection.send
 
-    def counted(connection: SmtpConnection, mail: Any, stage: Stage = Stage.NEW, unsent: bytes = b"") -> Any:
-        stages.append(stage)
-        return send(connection, mail, stage, unsent)
+    def counted(connection: SmtpConnection, mail: Any) -> Any:
+        messages.append(mail.id)
+        return send(connection, mail)
 
     monkeypatch.setattr(SmtpConnection, "send", counted)
-    return stages
+    return messages
 
 
 @pytest.fixture
@@ -297,8 +298,8 @@ def text_of(size_bytes: int) -> bytes:
 
 
 @pytest.mark.parametrize("lmtp", [False, True])
-async def test_real_mail_stays_in_the_pipeline_and_is_stuffed_once(
-    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, slow: list[Stage], tls: ssl.SSLContext | None, lmtp: bool
+async def test_real_mail_needs_no_full_attempt_and_is_stuffed_once(
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, slow: list[str], tls: ssl.SSLContext | None, lmtp: bool
 ) -> None:
     stuffed: list[bytes] = []
     block = DotStuffer.block
@@ -312,19 +313,18 @@ async def test_real_mail_stays_in_the_pipeline_and_is_stuffed_once(
     arrived = [(recipient, received.content) for received in sink.received for recipient in received.recipients]
     assert arrived == [(recipient, text) for text in texts for recipient in recipients]
     assert sink.received[-1].mail_parameters == f"SIZE={len(texts[-1])} BODY=8BITMIME"
-    assert slow.count(Stage.NEW) == 1  # the first message opens the connection
-    assert Stage.ENVELOPE not in slow
-    assert stuffed == texts
+    assert not slow
+    assert b"".join(stuffed) == b"".join(texts)
 
 
-async def test_what_needs_a_conversion_is_declined_before_its_envelope(rig: DeliveryRig, slow: list[Stage]) -> None:
+async def test_what_needs_a_conversion_is_declined_before_its_envelope(rig: DeliveryRig, slow: list[str]) -> None:
     mime = b"Received: by us\r\nMIME-Version: 1.0\r\nContent-Type: text/plain; charset=utf-8\r\n\r\n"
     for text in (CONTENT, mime + "Grüße\r\n".encode(), CONTENT + b"x" * 999 + b"\r\n", CONTENT):
         rig.queue.accept(["u@example.org"], text, silent=True)
     seven_bits = tuple(name for name in EXTENSIONS if name not in ("8BITMIME", "SMTPUTF8"))
     async with Sink(extensions=seven_bits) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
         await rig.queue.wait_empty()
-    assert slow == [Stage.NEW] * 3
+    assert len(slow) == 2
     assert len(sink.received) == 4
     assert all(mail.content.isascii() and b"x" * 999 not in mail.content for mail in sink.received)
 
@@ -365,7 +365,7 @@ async def test_no_envelope_follows_a_dot_that_gets_several_replies(
 @pytest.mark.usefixtures("narrow_socket")
 @pytest.mark.parametrize("then", ["the server reads", "the lease ends", "the server stays silent"])
 async def test_a_text_that_waits_in_a_buffer_does_not_carry_its_dot(
-    rig: DeliveryRig, slow: list[Stage], tls: ssl.SSLContext | None, then: str
+    rig: DeliveryRig, slow: list[str], tls: ssl.SSLContext | None, then: str
 ) -> None:
     text = text_of(250_000)
     async with (
@@ -377,10 +377,10 @@ async def test_a_text_that_waits_in_a_buffer_does_not_carry_its_dot(
         sink.reads_text.clear()
         rig.queue.accept(["u@example.org"], text)
         await asyncio.sleep(1)
-        assert slow == [Stage.NEW], "the pipeline has the message"
+        assert not slow
         if then == "the server stays silent":
             await asyncio.sleep(5.1)  # past the timeout for a block
-            assert slow[1] is Stage.TEXT
+            assert len(sink.sessions) == 2
         rig.node.lease = then != "the lease ends"
         sink.reads_text.set()
         if then != "the server reads":
@@ -393,7 +393,7 @@ async def test_a_text_that_waits_in_a_buffer_does_not_carry_its_dot(
 
 @pytest.mark.usefixtures("narrow_socket")
 async def test_a_refusal_during_the_content_is_attributed_to_the_right_message(
-    rig: DeliveryRig, slow: list[Stage], tls: ssl.SSLContext | None
+    rig: DeliveryRig, slow: list[str], tls: ssl.SSLContext | None
 ) -> None:
     async with (
         Sink(once("text", "552 5.3.4 too large", 2), tls=tls, receive_bytes=4096) as sink,
@@ -404,6 +404,6 @@ async def test_a_refusal_during_the_content_is_attributed_to_the_right_message(
         sink.reads_text.clear()
         rig.queue.accept(["u@example.org"], text_of(250_000))
         await rig.queue.wait_empty()
-    assert slow[1] in (Stage.ENVELOPE, Stage.TEXT)  # the first if the refusal arrives with the 354
+    assert not slow
     assert len(sink.received) == 1
     assert b"552 5.3.4 too large" in rig.queue.bounces[0][1]
