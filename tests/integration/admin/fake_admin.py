@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
+import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -255,6 +256,7 @@ class Bench:
         readiness = Readiness(
             node=self.node,
             has_majority=lambda: self.node.quorum,
+            clock=time.monotonic,
             is_draining=lambda: self.admin.draining,
             filters_work=lambda: self.filters_work,
         )
