@@ -10,7 +10,7 @@ import os
 import socket
 import ssl
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
@@ -29,7 +29,6 @@ SUDO_USER_HEADER: Final = "Smtpraft-Sudo-User"
 _SUDO_USER_BYTES_MAX: Final = 256  # Linux's LOGIN_NAME_MAX
 _HAS_MAJORITY: Final = "/readyz?exclude=room&exclude=not-draining"
 _OUTCOME_UNKNOWN: Final = "it may be done or not: check before retrying"
-_FILTERS_OF_0_2_0: Final = frozenset(("message_id", "sender", "recipient", "domain", "since", "until", "state"))
 _STATUSES: Final = {
     400: Exit.USAGE,
     401: Exit.CONFIG,
@@ -511,29 +510,10 @@ class ApiClient:
     ) -> Iterator[Json]:
         """Yield the messages of the queue, oldest first. `filters` and `details` are parameters of `/v1/queue`."""
         query = {**(filters or {}), **({"details": "1"} if details else {})}
-
-        def filtered(answer: HttpResponse) -> Result:
-            page = answer.result()
-            if filters and not page.get("filtered"):
-                raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint} cannot filter the queue: upgrade that node")
-            require_filters(answer, filters or ())
-            return page
-
-        for page, _ in self.pages("/v1/queue", query, "messages", filtered, page_size=PAGE_MESSAGES, limit=limit):
+        for page, _ in self.pages(
+            "/v1/queue", query, "messages", HttpResponse.result, page_size=PAGE_MESSAGES, limit=limit
+        ):
             yield from page["messages"]
-
-
-def require_filters(answer: HttpResponse, names: Iterable[str]) -> None:
-    """Check that the node has applied the filters `names`. A read ignores those that its release does not know.
-
-    Raises:
-        CommandError: a filter is newer than release 0.2.0, and is not in the answer's `filters`.
-    """
-    if newer := set(names) - _FILTERS_OF_0_2_0:
-        applied = answer.json().get("filters")
-        if ignored := newer - set(map(str, applied if isinstance(applied, list) else ())):
-            text = f"{answer.endpoint} cannot filter by {' or '.join(sorted(ignored))}: upgrade that node"
-            raise CommandError(Exit.UNAVAILABLE, text)
 
 
 def warn_stale(answer: HttpResponse) -> None:

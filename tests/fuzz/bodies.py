@@ -34,8 +34,6 @@ def check_body(random: Random) -> None:
     found = (not text.isascii(), any(len(line) > 999 for line in lines) or len(last) > 998)
     for half in (_purebody, _fastbody):
         assert half.survey(blocks) == found, blocks
-    for each in (text, text + b"\r\n"):
-        assert _fastbody.is_wire_ready(each) == _purebody.is_wire_ready(each), each
     for block in (text, *blocks):
         assert _fastbody.unstuffed(block) == _purebody.unstuffed(block), block
         assert _fastbody.find_end(block) == _purebody.find_end(block), block

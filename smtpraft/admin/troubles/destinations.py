@@ -22,7 +22,7 @@ class DestinationMailView(Struct, frozen=True):
 
     name: str
     waiting: Annotated[int, doc("Messages in the queue that are not held.")]
-    oldest_age_s: Annotated[int | None, doc("Of those. null if none waits, or only on members up to release 0.6.0.")]
+    oldest_age_s: Annotated[int | None, doc("Of those. null if none waits, or if the age is unknown.")]
     returned: Annotated[int, doc("Messages that failed for good or expired in the last 12 hours.")]
     reply: Annotated[str, doc("The commonest reply to both, or empty. It is another server's text.")]
 

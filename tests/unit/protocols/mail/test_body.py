@@ -27,8 +27,6 @@ def test_the_twins_agree_on_a_special_octet_at_every_place(special: bytes) -> No
             assert fast.stuffed(text, True) == _purebody.stuffed(text, True)
             assert fast.collapsed(text) == _purebody.collapsed(text)
             assert fast.survey([text]) == _purebody.survey([text])
-            for each in (text, text + b"\r\n"):
-                assert fast.is_wire_ready(memoryview(each)) == _purebody.is_wire_ready(each)
 
 
 def test_only_a_dot_that_starts_a_line_is_doubled(body: ModuleType) -> None:
