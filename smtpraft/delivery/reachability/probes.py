@@ -27,7 +27,7 @@ from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.connection import Timeouts
 from smtpraft.delivery.smtp.servers import ServerSet
 from smtpraft.delivery.smtp.sites import SiteFull
-from smtpraft.delivery.smtp.source import BIND
+from smtpraft.delivery.smtp.source import BIND, named_source
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.delivery.wayout.probes")
@@ -50,11 +50,13 @@ class Finding(enum.Enum):
     PENDING = "pending"
 
 
-class ProbeRequest(Struct, frozen=True):
+class ProbeRequest(Struct, frozen=True, omit_defaults=True):
     """One recipient at the destination, and the envelope sender, because a route may depend on the sender too."""
 
     recipient: str
     sender: str
+    lacked_source: str = ""
+    """The route's source, if the asking node lacks it. The answer is then `REACHED` if the peer has it."""
 
 
 class ProbeResult(Struct, frozen=True):
@@ -87,6 +89,16 @@ class SessionProber:
             return None
         must_wait = routes.has_gaps and routes.must_wait(request.recipient, is_taken_over=True)
         return None if must_wait or found.name in self._queues.suspended else found
+
+    def lacks_source(self, destination: Destination) -> bool:
+        """True if `destination` has a source from which this node cannot send."""
+        return (
+            bool(destination.source) and named_source(self._source.settings, destination.source).absence() is not None
+        )
+
+    def offer_source(self, destination: Destination, source: str) -> ProbeResult:
+        """Answer a peer that lacks `source`. This node has the source of `destination`."""
+        return ProbeResult(Finding.REACHED if destination.source == source and self._can_deliver() else Finding.UNABLE)
 
     async def answer(self, destination: Destination) -> ProbeResult:
         """Begin a probe for a peer, or return the result of the probe that an earlier query has begun."""

@@ -115,7 +115,8 @@ def covering_patterns(domain: str) -> list[str]:
 
 
 def _senders(sender: str) -> list[str]:
-    return [sender, sender.rpartition("@")[2], ""]
+    local_part, at, domain = sender.rpartition("@")
+    return [sender, local_part + at, domain, ""]
 
 
 def _identity(name: str, item: object) -> Any:

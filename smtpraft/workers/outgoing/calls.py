@@ -53,6 +53,8 @@ class Open(_Frame, frozen=True):
     hostname: str
     route_mark: str
     tls_patience_s: float
+    source_addresses: tuple[str, ...]
+    source_name: str
 
 
 class Transact(_Frame, frozen=True):

@@ -126,14 +126,23 @@ class WorkerNetwork:
         source: SourceAddresses,
         route_mark: str = "",
     ) -> SmtpConnection:
-        """As `SmtpConnection.open`. The worker has its timeouts and source addresses from `Setup`."""
+        """As `SmtpConnection.open`. The worker has its timeouts from `Setup`."""
 
         async def open_in(link: OutgoingLink) -> SmtpConnection:
             connection = RemoteConnection(link, self._permits, server, lmtp=lmtp, timeouts=timeouts)
             try:
                 link.tell(
                     calls.Open(
-                        connection.number, server, lmtp, requirements, login, hostname, route_mark, tls.patience_s
+                        connection.number,
+                        server,
+                        lmtp,
+                        requirements,
+                        login,
+                        hostname,
+                        route_mark,
+                        tls.patience_s,
+                        source.texts,
+                        source.name,
                     )
                 )
                 opened = _decode_opened(await link.wait_result(connection.number))

@@ -140,7 +140,7 @@ class OutgoingService(Link):
                 tls=self._tls.with_patience(call.tls_patience_s),
                 requirements=call.requirements,
                 login=call.login,
-                source=self._source,
+                source=SourceAddresses(call.source_addresses, call.source_name),
                 route_mark=call.route_mark,
             )
         except DestinationFailed as error:

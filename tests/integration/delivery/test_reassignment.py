@@ -12,8 +12,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
+from smtpraft.config import RouteSettings, SourceSettings
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, unreached
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.http.connection import HttpConnection, ProgramConnector
@@ -377,6 +379,32 @@ async def test_mail_expires_only_after_the_peers_were_asked(three: Three, peers:
             assert (states, len(sink.received)) == ([RecipientState.DEFERRED], 1)
         else:
             assert states == [RecipientState.DEFERRED, RecipientState.EXPIRED]
+
+
+class NoSuchDomain(TwoHosts):
+    async def exchangers(self, domain: str) -> Found[Exchanger]:
+        return Found(Kind.NO_NAME)
+
+
+@pytest.mark.parametrize("domain", ["works", "does not exist"])
+async def test_mail_moves_to_the_node_with_its_source_whatever_becomes_of_it(three: Three, domain: str) -> None:
+    """The message is past its lifetime, so it would be returned if the node without the source decided."""
+    route = RouteSettings("*", "mx:", sender="news@", source="bulk")
+    async with Sink() as sink, three.deliver(route, ("*", "discard:"), expire_s=1):
+        third = three.nodes[THIRD]
+        sources = {"bulk": SourceSettings("bulk.example.org", ["127.0.0.11"])}
+        third.configure(msgspec.structs.replace(third.settings, sources=sources), third.routes)
+        lead_domains(three, sink, dns=TwoHosts() if domain == "works" else NoSuchDomain())
+        info = three.first.accept([A], sender="news@example.net", silent=True)
+        three.first.offset_ms = 2000
+        three.first.tell(accepted=(info,))
+        await asyncio.sleep(200)
+        states = {
+            name: [outcome.results[0].state for outcome in rig.queue.outcomes][:1] for name, rig in three.rigs.items()
+        }
+        end = RecipientState.DELIVERED if domain == "works" else RecipientState.FAILED
+        assert states == {ME: [RecipientState.DEFERRED], OTHER: [], THIRD: [end]}
+        assert three.connects == Counter(["bulk.example.org"] * (domain == "works")), "no probe has connected"
 
 
 async def test_a_peer_probes_only_what_its_own_settings_allow(three: Three) -> None:

@@ -135,7 +135,8 @@ class FakeQueue:
         for info in messages:
             if info.id in self.infos and (self.infos[info.id].owner, self.infos[info.id].epoch) == (ME, info.epoch):
                 moved = self.move(info, OTHER)
-                self.others[to].accept([each.address for each in moved.open_recipients], self.bodies[info.id])
+                addresses = [each.address for each in moved.open_recipients]
+                self.others[to].accept(addresses, self.bodies[info.id], sender=info.sender)
         return True
 
     async def get(self, message: MessageId, *, linearizable: bool = True) -> MessageInfo | None:

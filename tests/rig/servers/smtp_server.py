@@ -54,6 +54,8 @@ class Session:
     over: asyncio.Event = field(default_factory=asyncio.Event)
     secure: bool = False
     """TLS has begun."""
+    client: str = ""
+    """The client's IP address."""
 
 
 class Sink:
@@ -147,6 +149,7 @@ class Sink:
         assert task is not None
         self._tasks.add(task)
         session = Session(len(self.sessions), reader._buffer, secure=self.smtps)  # type: ignore[attr-defined]
+        session.client = "" if self._path else (writer.get_extra_info("peername") or ("",))[0]
         self.sessions.append(session)
         self.open_sessions += 1
         self.most_sessions = max(self.most_sessions, self.open_sessions)

@@ -10,6 +10,7 @@ from smtpraft.config import Config, ConfigError, RouteSettings, SourceSettings
 from smtpraft.control.bundle import read_bundle
 from smtpraft.delivery.queues import Suspensions
 from smtpraft.delivery.routes import Routes, described
+from smtpraft.settings.document.edits import ListEdit
 from smtpraft.settings.loading import load, with_document
 from smtpraft.setup.provision.text import settings_text
 
@@ -53,6 +54,13 @@ def test_the_first_route_wins_between_a_local_part_and_a_domain() -> None:
 def test_a_route_that_cannot_work_is_refused(routes: list[RouteSettings], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         Routes(routes)
+
+
+def test_config_add_puts_an_address_before_its_local_part_and_that_before_the_default() -> None:
+    routes = ListEdit('[delivery]\nroutes = [{ domain = "*", to = "mx:" }]\n', "delivery.routes")
+    routes.add(ROUTES[0])
+    routes.add(RouteSettings("*", "mx:", sender="news@example.org"))
+    assert [route.sender for route in loaded(routes.text()).delivery.routes] == ["news@example.org", "News@", ""]
 
 
 def test_nodes_see_a_difference_in_the_source() -> None:
