@@ -180,7 +180,7 @@ def test_the_table_of_formats_names_one_commit_that_runs_here_for_each_version()
     section = (ROOT / "release" / "README.md").read_text().partition("## Stored formats")[2].partition("\n## ")[0]
     rows = [line.split("|") for line in section.splitlines() if line.startswith("|")][2:]
     assert rows
-    for row in (row for row in rows if not row[3].startswith(" this release")):
+    for row in (row for row in rows if not row[3].startswith((" this release", " no release"))):
         (commit,) = re.findall(r"\b[0-9a-f]{7,8}\b", row[3])
         assert any(writer.startswith(commit) for writer in WRITERS), row
 

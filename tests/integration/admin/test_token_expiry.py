@@ -14,8 +14,6 @@ from smtpraft.admin import server
 from smtpraft.cli.access import expiry_of
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.control.named_tokens import NamedTokens
-from smtpraft.features import Feature
-from smtpraft.spool import recordclient
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, endpoint
 from tests.rig.waiting import LIMIT_S, until
@@ -121,16 +119,6 @@ async def test_the_commands_show_the_expiry_and_reuse_the_name_of_an_expired_tok
         second = (await run("add ann --role read"))[1]
         assert (await run("list"))[1].endswith("  never\n")
         assert [(await it.ask("/v1/whoami", token=each.strip()))[0] for each in (first, second)] == [401, 200]
-
-
-async def test_below_its_level_no_token_can_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recordclient, "RISE_S", 0)
-    async with site(tmp_path) as it:
-        monkeypatch.setattr(it.node.mail.records, "_level", lambda: Feature.TOKEN_EXPIRY - 1)
-        status, refusal = await ask(it.socket, "/v1/tokens/add", {"name": "ann", "role": "read", "expires": END})
-        assert (status, refusal["code"], "tokens cannot expire yet" in refusal["error"]) == (409, "older-release", True)
-        await it.token("bob", "read")
-        assert [each["name"] for each in (await it.ask("/v1/tokens"))[1]["tokens"]] == ["bob"]
 
 
 async def test_a_login_that_does_not_exist_gets_a_warning_and_its_token(

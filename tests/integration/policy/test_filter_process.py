@@ -150,11 +150,12 @@ async def test_an_added_recipient_is_a_hidden_copy_unless_it_replaces_one_or_ask
 
 async def test_a_milter_is_told_the_session_and_may_quarantine(start: StartServer) -> None:
     held = say("i", 0, "X-Virus", "yes") + say("q", "a virus") + say("a")
-    milter = ScriptedMilter({"E": [held, say("y", "421 4.7.0 Go away")]})
+    milter = ScriptedMilter({"E": [say("t"), held, say("y", "421 4.7.0 Go away")]})
     async with milter.listening() as address:
         use = f"inet:127.0.0.1:{address[1]}"
         server = await start(milters=[FilterSettings(use)])
         client = await greeted(server)
+        assert (await send(client)).startswith(b"451 ")
         assert (
             await client.ask(b"EHLO other.example", b"MAIL FROM:<a@b>", b"RCPT TO:<c@d>", b"DATA", b"A: 1\r\n.") == 250
         )
@@ -282,7 +283,8 @@ async def test_a_filter_for_strangers_leaves_other_clients_alone(start: StartSer
 @pytest.mark.nodes
 def test_without_a_filter_nothing_of_it_is_imported() -> None:
     program = (
-        "import sys; from smtpraft.config import SmtpSettings; from smtpraft.smtp import *;"
+        "import sys; from smtpraft.config import SmtpSettings; from smtpraft.smtp.server import SmtpServer;"
+        "from smtpraft.smtp.services import Services;"
         "SmtpServer(SmtpSettings(), Services(print, bool));"
         "print([m for m in sys.modules if m.startswith(('smtpraft.policy.filters', 'smtpraft.smtp.external'))])"
     )

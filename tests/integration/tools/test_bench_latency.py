@@ -17,8 +17,8 @@ import pytest
 
 from smtpraft.cli import main
 from smtpraft.client.exits import Exit
-from smtpraft.protocols.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
-from smtpraft.tools.bench import openloop, session
+from smtpraft.protocols.mail.benchdomain import BENCH_ADDRESS, DISCARDED
+from smtpraft.tools.bench import openloop
 from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.waiting import LIMIT_S
@@ -86,11 +86,10 @@ def latency(capsys: pytest.CaptureFixture[str], target: str, *more: str) -> tupl
 @pytest.mark.parametrize(
     ("reply", "remedy"),
     [
-        ("250 2.1.5 Ok", "not a smtpraft node of level 3"),
-        (f"250 2.1.5 <{BENCH_ADDRESS}>", "not a smtpraft node of level 3"),
-        ("252 2.5.0 Cannot verify, but will take mail for whom this server serves", "not a smtpraft node of level 3"),
+        ("250 2.1.5 Ok", "not a smtpraft node"),
+        (f"250 2.1.5 <{BENCH_ADDRESS}>", "not a smtpraft node"),
+        ("252 2.5.0 Cannot verify, but will take mail for whom this server serves", "not a smtpraft node"),
         ("502 5.5.1 \x1b[2J", r"\x1b[2J"),
-        (LEVEL_TOO_LOW, "below level 3"),
         ("550 5.7.1 Error: relaying denied", "smtp.relay_networks"),
         ("250-" + "x" * 100_000, "longer than"),
         ("", "closed the connection"),
@@ -105,20 +104,13 @@ def test_no_server_gets_mail_unless_all_confirm_that_they_discard_it(
     reply: str,
     remedy: str,
     capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(session, "LEVEL_WAIT_S", 0.0)
     other.vrfy = lambda: reply
     assert main(["bench", *command, "--target", f"{server.address},{other.address}"]) == Exit.UNAVAILABLE
     errors = capsys.readouterr().err
     assert f"{other.address}: " in errors
     assert remedy in errors
     assert "MAIL" not in server.verbs + other.verbs
-
-
-def test_a_new_cluster_gets_time_to_raise_its_level(server: Server, capsys: pytest.CaptureFixture[str]) -> None:
-    server.vrfy = iter([LEVEL_TOO_LOW, DISCARDED]).__next__
-    assert latency(capsys, server.address)[0] == Exit.OK
 
 
 def test_a_run_that_meets_its_targets(

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.smtp.scanner import ContentReader
-from tests.unit.smtp.reference import Result, reference
+from tests.rig.data_reference import Result, reference
 
 # What other servers were found to take for the end of a message; none of them is.
 FALSE_ENDINGS = [

@@ -174,7 +174,7 @@ def test_a_header_beyond_its_limits_names_no_author(fields: bytes) -> None:
 
 def test_a_run_of_carriage_returns_is_read_once() -> None:
     text = b"a" + b"\r" * 3_000_000 + b"\nb"
-    assert lineends.crlf(text) == lineends.crlf_unstuffed(text) == b"a\r\nb"
+    assert lineends.crlf(text) == b"a\r\nb"
 
 
 @seed(5321)
