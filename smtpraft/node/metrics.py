@@ -157,8 +157,12 @@ def worker_metrics(rows: Sequence[Mapping[str, object]]) -> Iterable[Metric]:
     yield counter("smtp_worker_restarts", "SMTP worker processes that ended and were started again.", restarts)
 
 
-def delivery_metrics(metrics: DeliveryMetrics, destinations: Sequence[DestinationQueue]) -> Iterable[Metric]:
-    """Yield the metrics of this node's deliveries."""
+def delivery_metrics(
+    metrics: DeliveryMetrics, destinations: Sequence[DestinationQueue], sources: Mapping[str, bool]
+) -> Iterable[Metric]:
+    """Yield the metrics of this node's deliveries. `sources` is the result of `usable_sources`."""
     yield from declared_metrics(metrics)
     down = sum(queue.outage is not None for queue in destinations)
     yield gauge("delivery_destinations_down", "Destinations that take no connection now.", down)
+    usable = {name: float(is_usable) for name, is_usable in sources.items()}
+    yield labelled("delivery_source_usable", "1 if this node can send from a source of the routes.", "source", usable)
