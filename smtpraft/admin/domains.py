@@ -1,31 +1,37 @@
-"""The route that lists the local domains, and the state of the DNS records that the cluster needs."""
+"""The routes that show the domains, local or only sending, and the state of the DNS records that the cluster needs."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Annotated, Final
+from typing import Annotated, Final, Protocol
 
-from msgspec import Struct
+from aiohttp import web
+from msgspec import Meta, Struct
 
-from smtpraft.admin.routes import AccessRole, Handlers, get
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.requests import FieldRule, decimal
+from smtpraft.admin.routes import ANSWER_S, AccessRole, Handlers, get
 from smtpraft.admin.views import choices, doc
+from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)
 DOMAINS_MAX: Final = 200
 RECORDS_MAX: Final = 500
 FRESH_S: Final = 30.0
+CHECK_S: Final = 60.0
+_SKIP_DIGITS: Final = 7
 
 
 class DomainView(Struct):
-    """A local domain."""
+    """A local domain, or one that only sends."""
 
     name: str
-    destination: Annotated[str, doc("Where its mail is delivered.")]
+    destination: Annotated[str, doc("Where its mail is delivered; empty if it only sends.")]
+    send_only: Annotated[bool, doc("True if it has a DKIM key, and is not local.")]
+    signs: Annotated[bool, doc("True if a key of its own signs its mail.")]
 
 
 class DnsRecordView(Struct):
@@ -50,33 +56,57 @@ class DnsCheckView(Struct):
     hints: list[str] = []
 
 
+class CheckedDomainView(DomainView):
+    """One domain, with its records as DNS has them now."""
+
+    dns: Annotated[DnsCheckView, doc("Without the records of the nodes.")]
+
+
 class DomainsQuery(Struct):
     """The query of the list of domains."""
 
     check: Annotated[str, choices("1"), doc(f"Begin a check of DNS, unless one ended in the last {FRESH_S:.0f} s.")] = (
         ""
     )
+    skip: Annotated[
+        int,
+        Meta(ge=0, le=10**_SKIP_DIGITS - 1, description="Leave out this many domains."),
+        FieldRule("skip must be a number", before=lambda text: decimal(text, _SKIP_DIGITS)),
+    ] = 0
 
 
 class DomainsView(Struct):
-    """The local domains of this node, and the last check of DNS."""
+    """The domains of this node, and the last check of DNS."""
 
-    domains: Annotated[list[DomainView], doc(f"The first {DOMAINS_MAX}.")]
+    domains: Annotated[list[DomainView], doc(f"At most {DOMAINS_MAX}. Those that only send come last, by name.")]
     has_more: bool
     dns: Annotated[DnsCheckView | None, doc("null until the first check has ended.")]
     checking: Annotated[bool, doc("True while a check runs: ask again in a second.")]
 
 
+class Domains(Protocol):
+    """What a node knows of its domains."""
+
+    def local(self) -> list[str]:
+        """Return the local domains, as the settings spell them."""
+
+    def destination(self, domain: str) -> str:
+        """Return where the mail of a local domain goes."""
+
+    async def keyed(self, only: str | None = None) -> dict[str, bool]:
+        """Return the domains that have a signing or a next key, all or `only` one, each with True if it signs."""
+
+    async def check_dns(self, only: str | None = None) -> DnsCheckView:
+        """Check the records of the nodes, and those of one domain or of all."""
+
+
 class DomainHandlers(Handlers):
-    """Lists the domains. DNS is checked only on request, in the background, one check at a time."""
+    """Shows the domains. The records of all are checked only on request, in the background, one check at a time."""
 
     tag = "look"
 
-    def __init__(
-        self, domains: Callable[[], Iterable[DomainView]], check_dns: Callable[[], Awaitable[DnsCheckView]]
-    ) -> None:
+    def __init__(self, domains: Domains) -> None:
         self._domains = domains
-        self._check_dns = check_dns
         self._dns: DnsCheckView | None = None
         self._checked_at = -FRESH_S
         self._tasks = Tasks(log, vital=False)
@@ -84,11 +114,40 @@ class DomainHandlers(Handlers):
 
     @get("/v1/domains", AccessRole.READ, needs_settings=True)
     async def get_domains(self, query: DomainsQuery) -> DomainsView:
-        """List the local domains and the state of their DNS records."""
+        """List the domains, local or only sending, and the state of their DNS records."""
         if query.check and self._checking is None and time.monotonic() - self._checked_at >= FRESH_S:
             self._checking = self._tasks.start(self._check(), "dns-check")
-        domains = list(itertools.islice(self._domains(), DOMAINS_MAX + 1))
-        return DomainsView(domains[:DOMAINS_MAX], len(domains) > DOMAINS_MAX, self._dns, self._checking is not None)
+        keyed, local = await self._domains.keyed(), self._local()
+        names = [*local, *sorted(keyed.keys() - local.keys())][query.skip :]
+        views = [self._view(name, local, keyed) for name in names[:DOMAINS_MAX]]
+        return DomainsView(views, len(names) > DOMAINS_MAX, self._dns, self._checking is not None)
+
+    @get(
+        "/v1/domains/{name}",
+        AccessRole.READ,
+        parameters={"name": "The domain."},
+        errors=(404,),
+        needs_settings=True,
+        timeout_s=CHECK_S + ANSWER_S,
+    )
+    async def get_domain(self, request: web.Request) -> CheckedDomainView:
+        """Get one domain, and check its DNS records now."""
+        name = canonical_domain(request.match_info["name"])
+        if name not in self._local() and not await self._domains.keyed(name):
+            raise ApiError(404, "no such domain; `smtpraft domain list` shows them", "no-such-domain")
+        dns = await self._domains.check_dns(name)
+        dns.records = [record for record in dns.records if record.domain == name]
+        dns.record_count = len(dns.records)
+        view = self._view(name, self._local(), await self._domains.keyed(name))
+        return CheckedDomainView(view.name, view.destination, view.send_only, view.signs, dns)
+
+    def _local(self) -> dict[str, str]:
+        """Return the spelling of each local domain, by its canonical name."""
+        return {canonical_domain(domain): domain for domain in self._domains.local()}
+
+    def _view(self, name: str, local: dict[str, str], keyed: dict[str, bool]) -> DomainView:
+        destination = self._domains.destination(name) if name in local else ""
+        return DomainView(local.get(name, name), destination, name not in local, keyed.get(name, False))
 
     async def close(self) -> None:
         """Stop a check that is under way."""
@@ -98,6 +157,6 @@ class DomainHandlers(Handlers):
 
     async def _check(self) -> None:
         try:
-            self._dns = await self._check_dns()
+            self._dns = await self._domains.check_dns()
         finally:
             self._checking, self._checked_at = None, time.monotonic()

@@ -50,6 +50,7 @@ def dns(client: ApiClient, arguments: Namespace) -> int:
     if arguments.write_out == "json":
         rows = [
             {
+                "domain": record.domain or None,
                 "name": record.name,
                 "type": record.type,
                 "values": record.values,

@@ -1,7 +1,10 @@
 """Completes rotations of DKIM keys: the leader asks DNS for the record of each next key, until that key signs.
 
 All progress is in the key's record, so a new leader goes on with the same wait. A missing or wrong record begins the
-wait again. A lookup that fails proves nothing, and changes nothing.
+wait again. A lookup that fails proves nothing, and changes nothing. The leader also asks for the record of a key that
+was forced to sign, until DNS shows it. No answer of DNS stops a key that signs.
+
+Each key has its own pace, which slows with its age, so a new key causes no lookup for any other.
 
 A key replaces the domain's older keys of the same algorithm; if a domain has RSA and Ed25519 keys, `rotate` replaces
 both. A retired key's record is needed for `delivery.expire_s` plus two days.
@@ -13,7 +16,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from smtpraft.config import DeliverySettings
@@ -44,7 +47,7 @@ def new_resolver(settings: DeliverySettings) -> Dns:
 
 
 class Rotation:
-    """Runs on every node, and sleeps while there is no next key."""
+    """Runs on every node, and sleeps while no key awaits DNS."""
 
     def __init__(
         self,
@@ -64,8 +67,11 @@ class Rotation:
         self._resolver = resolver
         self._tasks = Tasks(log, vital=False)  # mail flows without it
         self._changed = asyncio.Event()
-        self.not_signing: list[StoredKey] = []
-        """The next and the retired keys, for a reader that cannot wait. It may be some seconds old."""
+        self._due_ms: dict[StoredKey, int] = {}  # when to ask DNS again; a key that has changed is due at once
+        self.unsettled: list[StoredKey] = []
+        """The next, the forced and the retired keys, for a reader that cannot wait. It may be some seconds old."""
+        self.signed_domains: set[str] = set()
+        """The domains that have a signing key. It is as old as `unsettled`."""
         records.subscribe(lambda space: self._changed.set() if space is Space.DKIM else None)
 
     def start(self) -> None:
@@ -77,27 +83,42 @@ class Rotation:
         await self._tasks.close()
 
     async def run(self) -> None:
-        """Watch the next keys, until cancelled. The pauses grow with the age of the newest."""
+        """Watch the keys that await DNS, until cancelled."""
         while True:
             self._changed.clear()
-            self.not_signing = [key for key in await self._keys.listed() if key.state is not KeyState.SIGNING]
-            waiting = [key for key in self.not_signing if key.state is KeyState.NEXT]
-            pause_s = None
-            if waiting:
-                await self._look(waiting)
-                age_s = (self._clock.now_ms() - max(key.since_ms for key in waiting)) / 1000
-                pause_s = min(age_s / 10, PAUSE_S_MAX - PAUSE_S_MIN)
+            keys = await self._keys.listed()
+            self.unsettled = [key for key in keys if key.state is not KeyState.SIGNING or key.is_forced]
+            self.signed_domains = {key.domain for key in keys if key.state is KeyState.SIGNING}
+            waiting = [key for key in self.unsettled if key.awaits_dns]
+            await self._look(self._take_due(waiting))
+            pause_s = (min(self._due_ms.values()) - self._clock.now_ms()) / 1000 if waiting else None
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(pause_s and min(pause_s, PAUSE_S_MAX)):
                     await self._changed.wait()
             await asyncio.sleep(PAUSE_S_MIN)
 
-    async def _look(self, waiting: list[StoredKey]) -> None:
-        for start in range(0, len(waiting), LOOKUPS_MAX):
-            if not self._is_in_charge():
-                return
-            dns = await asyncio.to_thread(self._resolver, self._settings())  # a new one has cached nothing
-            await asyncio.gather(*(self._advance(key, dns) for key in waiting[start : start + LOOKUPS_MAX]))
+    def _take_due(self, waiting: list[StoredKey]) -> list[StoredKey]:
+        """Return the keys to ask for now, the newest first, and set the time of their next lookup."""
+        now_ms = self._clock.now_ms()
+        self._due_ms = {key: self._due_ms.get(key, now_ms) for key in waiting}
+        due = [key for key in waiting if self._due_ms[key] <= now_ms]
+        for key in due:
+            pause_ms = min((now_ms - key.since_ms) // 10, int((PAUSE_S_MAX - PAUSE_S_MIN) * 1000))
+            self._due_ms[key] = now_ms + pause_ms
+        return sorted(due, key=lambda key: -key.since_ms)
+
+    async def _look(self, due: list[StoredKey]) -> None:
+        if not due or not self._is_in_charge():
+            return
+        dns = await asyncio.to_thread(self._resolver, self._settings())  # a new one has cached nothing
+
+        async def advance_each(keys: Iterator[StoredKey]) -> None:
+            for key in keys:
+                if self._is_in_charge():
+                    await self._advance(key, dns)
+
+        shared = iter(due)  # a zone that does not answer holds up one lookup, and not a batch
+        await asyncio.gather(*(advance_each(shared) for _ in range(LOOKUPS_MAX)))
 
     async def _advance(self, key: StoredKey, dns: Dns) -> None:
         from smtpraft.protocols.dns.resolver import Kind

@@ -6,7 +6,6 @@ import asyncio
 import socket
 import sys
 import time
-from collections.abc import Collection
 from typing import Final
 
 import msgspec
@@ -41,21 +40,19 @@ async def check(request: DnsCheckRequest) -> DnsCheckView:
         is_adopted=request.is_adopted,
         next_keys=request.next_keys,
     )
-    domains = {domain.name for domain in found.domains}
     records = sorted(found.records, key=lambda record: record.state is RecordState.RIGHT)
     return DnsCheckView(
         time=time.time(),
-        records=[_view(record, domains) for record in records[:RECORDS_MAX]],
+        records=[_view(record) for record in records[:RECORDS_MAX]],
         record_count=len(records),
         problems=[*found.nodes.problems, *found.nodes.doubts][:LINES_MAX],
         hints=found.hints[:LINES_MAX],
     )
 
 
-def _view(record: DnsRecord, domains: Collection[str]) -> DnsRecordView:
-    domain = record.name.rpartition("._domainkey.")[2].removeprefix("_dmarc.").removeprefix("_mta-sts.")
+def _view(record: DnsRecord) -> DnsRecordView:
     return DnsRecordView(
-        domain=domain if domain in domains else None,
+        domain=record.domain or None,
         name=record.name,
         type=record.type,
         values=list(record.values),

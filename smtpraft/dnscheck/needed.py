@@ -50,6 +50,10 @@ PREFERENCE: Final = 10
 _AT_PROVIDER: Final = (
     "this is set by the provider of the address, not in your domain's zone: look for `reverse DNS` at your provider"
 )
+# The purpose of a key's record, and the effect of a wrong one.
+_SIGNING_KEY: Final = ("the public key that verifies signatures (DKIM)", "every signature fails")
+_NEXT_KEY: Final = ("the next DKIM key, which signs once it is published", "the rotation waits")
+_FIRST_KEY: Final = ("the first DKIM key, which signs once it is published", "the key does not sign")
 
 _Record = TypeVar("_Record")
 
@@ -90,6 +94,8 @@ class MailDomain:
     """True if its mail goes on by SMTP, so that the nodes may be its backup MX."""
     next_keys: Mapping[str, str] = field(default_factory=dict)
     """Like `keys`, for those that begin to sign once they are published."""
+    only_sends: bool = False
+    """True if it has a key, and is not local: its mailboxes, and perhaps further senders, are elsewhere."""
 
 
 @dataclass(slots=True)
@@ -192,9 +198,11 @@ class RecordChecker:
         """Check the MX, SPF, DKIM and DMARC records of a domain. Call `check_host` for all hosts first."""
         exchangers = [await self._mx(wanted)] if wanted.takes_mail else []  # first: SPF depends on its strays
         self._checked += exchangers
-        records = [self._spf_of_all(wanted.name)] if wanted.sends_mail else []
-        records += [self._dkim(name, text) for name, text in wanted.keys.items()]
-        records += [self._dkim(name, text, is_next=True) for name, text in wanted.next_keys.items()]
+        check_spf = self._spf_of_sender if wanted.only_sends else self._spf_of_all
+        records = [check_spf(wanted.name)] if wanted.sends_mail else []
+        records += [self._dkim(name, text, *_SIGNING_KEY) for name, text in wanted.keys.items()]
+        wording = _NEXT_KEY if wanted.keys else _FIRST_KEY
+        records += [self._dkim(name, text, *wording) for name, text in wanted.next_keys.items()]
         return [*exchangers, *await asyncio.gather(*records, self._dmarc(wanted.name))]
 
     async def check_helo_spf(self, host: MailHost) -> DnsRecord:
@@ -267,6 +275,14 @@ class RecordChecker:
         notes = [f"MX {host} is no node: remove that record, unless it is your backup MX" for host in backups]
         return RecordState.DIFFERENT if faults else RecordState.RIGHT, kept, "; ".join(faults + notes)
 
+    async def _spf_of_sender(self, domain: str) -> DnsRecord:
+        """Check the SPF record of a domain that only sends. The proposal for a missing one names only the nodes."""
+        record = await self._spf_of_all(domain)
+        record = replace(record, purpose=f"{record.purpose}; it counts only for envelope senders in that domain")
+        if record.state is RecordState.MISSING and not record.advice:
+            return replace(record, advice="add the domain's other senders to it, such as the provider of its mailboxes")
+        return record
+
     async def _spf_of_all(self, domain: str) -> DnsRecord:
         addresses = list(dict.fromkeys(address for found in self._senders.values() for address in found))
         nowhere = [host for host, found in self.addresses.items() if not found]
@@ -338,10 +354,7 @@ class RecordChecker:
                 (gone if is_gone else others).append(term)
         return gone, others
 
-    async def _dkim(self, name: str, text: str, *, is_next: bool = False) -> DnsRecord:
-        purpose, effect = "the public key that verifies signatures (DKIM)", "every signature fails"
-        if is_next:
-            purpose, effect = "the next DKIM key, which signs once it is published", "the rotation waits"
+    async def _dkim(self, name: str, text: str, purpose: str, effect: str) -> DnsRecord:
         answer = await self.dns.texts(name)
         state, advice = RecordState.MISSING, ""
         if answer.kind is Kind.FAILED:

@@ -12,13 +12,13 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from smtpraft.admin.domains import DnsCheckView
+from smtpraft.admin.domains import CHECK_S, DnsCheckView
 from smtpraft.admin.views import JsonObject
 from smtpraft.config import Config
 from smtpraft.runtime.child import Child, ChildEnded
 from smtpraft.runtime.environment import command_of
 
-CHECK_S: Final = 60.0
+CHILDREN_MAX: Final = 2  # at the same time; further checks wait
 
 
 class DnsCheckRequest(Struct):

@@ -34,6 +34,8 @@ class DnsRecord:
     state: RecordState
     purpose: str
     advice: str = ""
+    domain: str = ""
+    """The mail domain that needs it; "" for a record of the nodes. Only a survey sets it."""
 
 
 def in_zone(name: str, type: str, value: str) -> str:

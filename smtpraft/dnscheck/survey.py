@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -51,7 +51,7 @@ class DnsSurvey:
     addresses: dict[str, list[str]]
     """The public addresses of each node's host name. Empty if the nodes neither receive from nor send to others."""
     unsigned: list[str]
-    """The domains whose mail the nodes send to the internet without a DKIM signature."""
+    """The domains whose mail the nodes send to the internet without a DKIM signature, and that have no next key."""
     lacks_domain: bool
     """True if the nodes deliver by MX, but know no sender's domain: they sign nothing, and no SPF was checked."""
     is_closed: bool
@@ -107,7 +107,7 @@ async def survey(
         [*_hints(config, wanted, keys, key_command), *more],
         wanted,
         needed.addresses,
-        unsigned=[domain.name for domain in wanted if domain.sends_mail and not _is_within(domain.name, signed)],
+        unsigned=[domain.name for domain in wanted if domain.sends_mail and _lacks_key(domain, signed)],
         lacks_domain=sends_mail(config) and not wanted and not signed,
         is_closed=not _is_open(config) and any(map(is_public_hostname, config.smtp.local_domains)),
         key_command=key_command,
@@ -123,8 +123,10 @@ def no_domain_advice(key_command: str) -> str:
     )
 
 
-def _is_within(domain: str, parents: Container[str]) -> bool:
-    return any(domain.split(".", count)[-1] in parents for count in range(domain.count(".") + 1))
+def _lacks_key(domain: MailDomain, signed: Container[str]) -> bool:
+    """True if `domain` has no next key, and neither it nor a parent is among `signed`."""
+    parents = (domain.name.split(".", count)[-1] for count in range(domain.name.count(".") + 1))
+    return not domain.next_keys and not any(parent in signed for parent in parents)
 
 
 def _by_domain(keys: Mapping[str, str]) -> dict[str, dict[str, str]]:
@@ -172,6 +174,7 @@ def wanted_domains(
                 sends_mail=routes.has_mx and not _has_own_relay(routes, f"@{domain}"),
                 keys=signed.get(domain, {}),
                 next_keys=rotated.get(domain, {}),
+                only_sends=domain not in local and (domain in signed or domain in rotated),
                 is_forwarded=route is not None and route.transport is RouteKind.SMTP,
             )
 
@@ -216,7 +219,7 @@ def _hints(
             yield f"mail from {sender} leaves through a relay: ask its operator what that domain's SPF record needs"
     signed = _by_domain(keys)
     for domain in wanted:
-        if not _is_within(domain.name, signed):
+        if _lacks_key(domain, signed):
             yield f"mail of {domain.name} is not signed; to make a key, run `{key_command} {domain.name}`"
 
 
@@ -259,12 +262,12 @@ async def _check_domain(config: Config, needed: RecordChecker, domain: MailDomai
         return await PolicyFetcher(needed.dns, private_destinations=config.delivery.private_destinations).fetch(name)
 
     records = await needed.check_domain(domain)
-    if not domain.takes_mail:
-        return records
-    values = [value for record in records if record.type == "MX" for value in record.values]
-    exchangers = [value.partition(" ")[2].removesuffix(".") for value in values]
-    others = needed.addresses if needed.knows_all_addresses else None
-    return records + await check_policy(needed.dns, fetch, domain.name, exchangers, others)
+    if domain.takes_mail:
+        values = [value for record in records if record.type == "MX" for value in record.values]
+        exchangers = [value.partition(" ")[2].removesuffix(".") for value in values]
+        others = needed.addresses if needed.knows_all_addresses else None
+        records += await check_policy(needed.dns, fetch, domain.name, exchangers, others)
+    return [replace(record, domain=domain.name) for record in records]
 
 
 async def _check_certificate_records(

@@ -85,6 +85,7 @@ class DkimKeyView(Struct):
     signs_at: Annotated[Time | None, doc("For a next key whose record DNS shows.")] = None
     remove_after: Annotated[Time | None, doc("For a retired key: when no mail needs its record any more.")] = None
     removable: Annotated[bool, doc("True once that time has come.")] = False
+    forced: Annotated[bool, doc("True if it signs although DNS has not shown its record yet.")] = False
 
 
 class DkimKeysView(Struct):
@@ -174,6 +175,7 @@ class DkimHandlers(Handlers):
     def _view(self, key: StoredKey, expire_s: float) -> DkimKeyView:
         since = self._time(key.since_ms)
         view = DkimKeyView(key.domain, key.selector, key.name, key.record, key.state.value, since, key.is_withdrawn)
+        view.forced = key.is_forced
         if key.state is KeyState.NEXT:
             view.wait_s = key.wait_ms / 1000
             view.signs_at = None if key.seen_ms is None else self._time(key.seen_ms + key.wait_ms)

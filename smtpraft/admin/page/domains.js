@@ -15,16 +15,17 @@ function drawDomains({ domains, has_more: hasMore, dns, checking }) {
   const { records = [], record_count: count = 0, problems = [], hints = [] } = dns || {};
   const left = count > records.length ? ` ${whole(count - records.length)} more records are not shown.` : "";
   setText($("dns-status"), checking ? "Asking DNS…" : dns ? `DNS was checked at ${moment(dns.time)}.${left}` : "");
-  const destinations = new Map(domains.map((domain) => [domain.name.toLowerCase(), domain.destination]));
-  const groups = [...new Set([...destinations.keys(), ...records.map((record) => record.domain).sort((one, other) => !one - !other)])].map((name) => {
+  const listed = new Map(domains.map((domain) => [domain.name.toLowerCase(), domain]));
+  const groups = [...new Set([...listed.keys(), ...records.map((record) => record.domain).sort((one, other) => !one - !other)])].map((name) => {
     const own = records.filter((record) => record.domain === name);
-    const where = destinations.has(name) ? `delivered to ${destinations.get(name)}` : name ? "only sends" : "";
+    const where = listed.has(name) ? useOf(listed.get(name)) : "";
     return el("section", { class: "domain", "data-domain": name }, el("h3", {}, name || "The nodes", " ", el("small", {}, where)), el("ul", {}, ...own.map(recordRow)));
   });
   redraw("domain-list", groups.length ? groups : [empty("There is no local domain", "The cluster only relays mail.")]);
-  const notes = [...problems.map((text) => ["wrong", text]), ...hints.map((text) => ["soft", text]), ...(hasMore ? [["soft", "There are more domains: see `smtpraft dns`."]] : [])];
+  const notes = [...problems.map((text) => ["wrong", text]), ...hints.map((text) => ["soft", text]), ...(hasMore ? [["soft", "There are more domains: see `smtpraft domain list` and `smtpraft dns`."]] : [])];
   redraw("dns-notes", foldedUnlessOperator(notes.map(([tone, text]) => el("p", { class: tone }, ...withCode(text)))).map((note) => el("li", {}, note)));
 }
+const useOf = (domain) => (!domain.send_only ? `delivered to ${domain.destination}` : domain.signs ? "only sends" : "only sends; its DKIM key waits for DNS");
 // Only an operator can follow the advice about DNS. The other roles unfold it if they want to.
 const foldedUnlessOperator = (advice) => (may("operate") || !advice.length ? advice : [el("details", {}, el("summary", {}, "What an operator can do"), ...advice)]);
 
@@ -51,14 +52,15 @@ function checkDomains() {
 }
 function addDomain() {
   askToChange({
-    title: "Add a domain", note: "All nodes then accept mail for it, and sign its mail with a new DKIM key.", button: "Add the domain",
+    title: "Add a domain", note: "All nodes then sign its mail with a new DKIM key. Unless it only sends, they also accept mail for it.", button: "Add the domain",
     fields: [
       { name: "name", label: "Domain", placeholder: "example.org", required: "", ...PLAIN },
+      { name: "use", label: "Its mailboxes", options: [["local", "are behind this cluster"], ["send", "are elsewhere: it only sends"]] },
       { name: "store", label: "Its mail store, if not that of the other domains", placeholder: "lmtp://10.0.0.9:24", ...PLAIN },
     ],
-    run: ({ name, store }) => talk("/v1/domains/add", { name: name.trim(), ...(store.trim() ? { mailboxes: store.trim().split(/\s+/) } : {}), author: AUTHOR }),
+    run: ({ name, use, store }) => talk("/v1/domains/add", { name: name.trim(), ...(use === "send" ? { send_only: true } : {}), ...(store.trim() ? { mailboxes: store.trim().split(/\s+/) } : {}), author: AUTHOR }),
     done: (answer) => [
-      el("p", {}, `${answer.name} ${answer.unchanged ? "was there already" : "is added"}: its mail goes to ${answer.destination}. Publish the records that are not right yet.`), ...remarksOf(answer),
+      el("p", {}, `${answer.name} ${answer.unchanged ? "was there already" : "is added"}: ${answer.send_only ? "it only sends" : `its mail goes to ${answer.destination}`}. Publish the records that are not right yet.`), ...remarksOf(answer),
       el("ul", { class: "domain" }, ...(answer.dns?.records || []).filter((record) => record.domain).map(recordRow)), ...(answer.dns?.problems || []).map((text) => el("p", { class: "wrong" }, ...withCode(text))),
     ],
     after: checkDomains,

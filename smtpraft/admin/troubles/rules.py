@@ -840,6 +840,22 @@ def _copies(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 def _keys(facts: ClusterFacts) -> Iterator[TroubleView]:
     service, now = facts.service, facts.now
+    if forced := service.forced_keys:
+        yield TroubleView(
+            "dkim",
+            _NOTICE,
+            f"{_count(len(forced), 'DKIM key signs', 'DKIM keys sign')} without a record in DNS",
+            [f"{name} was forced to sign, and DNS has not shown it." for name in forced[:KEYS_MAX]],
+            "Publish the record that `smtpraft dns` prints. Until then, receivers cannot verify the signatures.",
+        )
+    if first := service.first_keys:  # never a warning: the zone may be a customer's, who takes weeks
+        yield TroubleView(
+            "dkim",
+            _NOTICE,
+            f"{_count(len(first), 'domain waits', 'domains wait')} for a first DKIM record",
+            [f"DNS does not show the key at {name}." for name in first[:KEYS_MAX]],
+            "Have the record published that `smtpraft dns DOMAIN` prints. The key then begins to sign by itself.",
+        )
     if unseen := [key for key in service.next_keys if key.signs_at is None]:
         yield TroubleView(
             "dkim",

@@ -37,6 +37,10 @@ class ServiceFacts:
     backups: BackupFacts = field(default_factory=BackupFacts)
     has_two_secrets: bool = False
     next_keys: Sequence[NextKey] = ()
+    first_keys: Sequence[str] = ()
+    """The names of the keys that sign as soon as DNS shows them, and replace none. They are not among `next_keys`."""
+    forced_keys: Sequence[str] = ()
+    """The names of the keys that sign although DNS has not shown them."""
     retired_keys: Sequence[RetiredKey] = ()
 
     @property

@@ -26,7 +26,8 @@ def fetch_records(client: ApiClient, node: str) -> list[str]:
         submission_name = common_name(certificates_of(client)) if members else ""
     except CommandError:
         return []
-    return list(records_of(node, members, [row["name"] for row in listed.get("domains", [])], submission_name))
+    local = [row["name"] for row in listed.get("domains", []) if not row.get("send_only")]
+    return list(records_of(node, members, local, submission_name))
 
 
 def records_of(

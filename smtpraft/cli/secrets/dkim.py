@@ -88,7 +88,7 @@ def _note(key: _Key) -> str:
         return "withdrawn; its record must not be in DNS"
     if key["state"] == "retired":
         return "its record may go" + ("" if key["removable"] else f" after {_when(key['remove_after'])}")
-    return ""
+    return f"DNS has not shown its record (`smtpraft dns {key['domain']}`)" if key.get("forced") else ""
 
 
 def _condition(key: _Key) -> str:

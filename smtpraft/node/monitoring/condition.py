@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from smtpraft.admin.domains import DomainView
 from smtpraft.admin.troubles.condition import (
     DOMAINS_MAX,
     FILES_MAX,
@@ -250,11 +249,6 @@ class OwnCondition:
         outages = list(self._outages())
         self._on_outages(outages)
         return outages
-
-    def domains(self) -> Iterator[DomainView]:
-        """Yield the local domains."""
-        for domain in self._parts.config.smtp.local_domains:
-            yield DomainView(domain, str(self._delivery.routes.find(f"postmaster@{domain}") or NO_ROUTE))
 
     def _outages(self) -> Iterator[ServerOutage]:
         # A mail store that cannot confirm recipients may get no mail queued, so delivery alone would miss it.

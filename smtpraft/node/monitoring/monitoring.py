@@ -10,14 +10,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-import msgspec
 from prometheus_client import Metric
 
 from smtpraft.admin import overview
-from smtpraft.admin.certificates import ASK_S, member_certificates
 from smtpraft.admin.destination_names import renamed_condition
 from smtpraft.admin.destinations import DestinationHandlers
-from smtpraft.admin.domains import DnsCheckView, DomainHandlers
+from smtpraft.admin.domains import DomainHandlers
 from smtpraft.admin.events import charts
 from smtpraft.admin.events.activity import ACTIVITY, Activity
 from smtpraft.admin.events.feed import Feed
@@ -36,10 +34,10 @@ from smtpraft.admin.tracing.summary import Summaries
 from smtpraft.admin.troubles import condition
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.control.keys import KeyState
-from smtpraft.dnscheck.process import DnsCheckRequest, check_dns, failed_check
 from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.features import Feature
 from smtpraft.node.monitoring.condition import OwnCondition
+from smtpraft.node.monitoring.domains import NodeDomains
 from smtpraft.node.monitoring.last_deliveries import LastDeliveries
 from smtpraft.node.monitoring.parts import MonitoredNode
 from smtpraft.node.monitoring.readings import Readings
@@ -69,7 +67,6 @@ class Monitoring:
         self._smtp = parts.mail.smtp
         self._delivery = delivery
         self._client = client
-        self._identities = identities
         self._tasks = Tasks(log, vital=False)
         self._is_started = False
         self._has_charts = False  # until the saved charts are loaded, they must not be overwritten
@@ -82,7 +79,9 @@ class Monitoring:
         self._history = History(self._sample)
         self._charts = charts.Charts(node, node.id, data_dir, self._sample(), ACK_SECONDS_BOUNDS)
         self._last_deliveries = LastDeliveries(data_dir, delivery.route_records.last_deliveries)
-        self._domains = DomainHandlers(self._condition.domains, self.check_dns)
+        domains = NodeDomains(parts, identities)
+        self.check_dns = domains.check_dns
+        self._domains = DomainHandlers(domains)
         self._overview = Overview(node, self._watch, self._history, self._charts, self._readings)
         self.summaries = Summaries(client, history.search, self._summarize)
         self._tracing = trace.Tracing(node, client, history.search, self.summaries)
@@ -173,6 +172,10 @@ class Monitoring:
         yield gauge("logins_failing", "1 while no Dovecot server checks logins.", bool(login_problem))
         text = "1 if mail for other domains has gone into the default Maildirs."
         yield gauge("delivery_unrouted", text, bool(own.stray_domains()))
+        unseen = [key.state for key in self._parts.mail.rotation.unsettled if key.awaits_dns and key.seen_ms is None]
+        counts: dict[str, float] = {state.value: unseen.count(state) for state in (KeyState.NEXT, KeyState.SIGNING)}
+        text = "DKIM keys whose record DNS has not shown: `next` ones wait for it, `signing` ones were forced."
+        yield labelled("dkim_keys_unpublished", text, "state", counts)
 
     def _sample(self) -> Sample:
         return self._readings.sample(is_started=self._is_started)
@@ -205,18 +208,3 @@ class Monitoring:
             self._condition.observe_outages()
             with contextlib.suppress(Stopped):
                 await asyncio.gather(self._overview.keep(), self._charts.keep(), self._last_deliveries.save())
-
-    async def check_dns(self, only: str | None = None) -> DnsCheckView:
-        """Check the records of the nodes, and those of one domain or of all."""
-        try:
-            found = await asyncio.gather(self._identities.get_identities(), member_certificates(self._node, ASK_S))
-        except SmtpRaftError as error:
-            return failed_check(str(error))
-        identities, certificates = map(msgspec.to_builtins, found)
-        mail = self._parts.mail
-        is_adopted = mail.document.is_adopted
-        idle = mail.rotation.not_signing if is_adopted else []
-        next_keys = {key.name: key.record for key in idle if key.state is KeyState.NEXT}
-        return await check_dns(
-            DnsCheckRequest(self._parts.config, identities, certificates, only, is_adopted, next_keys)
-        )

@@ -29,7 +29,9 @@ def service_facts(
         LastRun(node, seconds(run.time_ms), run.problem, run.keep, run.room_for)
         for node, run in last_runs(mail.records, members)
     ]
-    keys = mail.rotation.not_signing if is_adopted else []
+    keys = mail.rotation.unsettled if is_adopted else []
+    first = {key.domain for key in keys if key.state is KeyState.NEXT and not key.wait_ms}
+    first -= mail.rotation.signed_domains
     return ServiceFacts(
         revision=mail.document.revision,
         grows_by_invitation=not config.cluster.found,
@@ -39,8 +41,10 @@ def service_facts(
         next_keys=[
             NextKey(key.name, seconds(key.since_ms), key.seen_ms and seconds(key.seen_ms + key.wait_ms))
             for key in keys
-            if key.state is KeyState.NEXT
+            if key.state is KeyState.NEXT and key.domain not in first
         ],
+        first_keys=[key.name for key in keys if key.state is KeyState.NEXT and key.domain in first],
+        forced_keys=[key.name for key in keys if key.is_forced],
         retired_keys=[
             RetiredKey(key.name, seconds(key.record_needed_until_ms(config.delivery.expire_s)))
             for key in keys

@@ -33,7 +33,7 @@ class World:
         self.vault = Vault(site.records, b"the cluster's secret", cost=LEAST_COST)
         self.keys = DkimKeys(self.records, self.vault, self, new_key=lambda ed: key_pair("ed25519" if ed else "rsa")[0])
         self.answer: Found[str] = Found(Kind.NO_NAME)
-        self.lookups = 0
+        self.asked: list[str] = []
 
     def now_ms(self) -> int:
         return int(asyncio.get_running_loop().time() * 1000)
@@ -42,7 +42,7 @@ class World:
         return 1_800_000_000_000
 
     async def texts(self, name: str) -> Found[str]:
-        self.lookups += 1
+        self.asked.append(name)
         return self.answer
 
     def publish(self, kind: str = "rsa") -> None:
@@ -115,7 +115,7 @@ async def test_only_a_leader_with_a_next_key_asks_dns(world: World) -> None:
     await world.lead(100)
     await world.keys.rotate(DOMAIN)
     await world.lead(100, is_leader=False)
-    assert world.lookups == 0
+    assert not world.asked
 
 
 @pytest.mark.virtual_time
@@ -125,6 +125,45 @@ async def test_each_algorithm_is_replaced_when_its_own_record_is_there(world: Wo
     world.publish("ed25519")
     await world.lead(5)
     assert await world.selectors() == ["ed4", "s1"]
+
+
+@pytest.mark.virtual_time
+async def test_a_first_key_signs_as_soon_as_dns_shows_it_and_goes_on_whatever_dns_says(world: World) -> None:
+    (key,) = await world.keys.add("customer.example", KeyState.NEXT)
+    assert key.selector == "s1-20270115"
+    await world.lead(100)
+    assert await world.keys.add("customer.example", KeyState.NEXT) == await world.keys.add("customer.example") == [key]
+    world.publish()
+    await world.lead(1)
+    world.answer, world.asked = Found(Kind.NO_NAME), []
+    await world.lead(100)
+    (signing,) = await world.keys.add("customer.example", KeyState.NEXT)
+    assert (signing.name, signing.state, signing.is_forced, world.asked) == (key.name, KeyState.SIGNING, False, [])
+
+
+@pytest.mark.virtual_time
+async def test_a_forced_key_is_marked_until_dns_shows_it(world: World) -> None:
+    await world.keys.rotate(DOMAIN, now=True)
+    await world.lead(100)
+    assert [key.is_forced for key in world.keys.of(DOMAIN)] == [False, True]
+    world.publish()
+    await world.lead(1)
+    assert [key.is_forced for key in world.keys.of(DOMAIN)] == [False, False]
+    assert await world.selectors() == ["s2"]
+
+
+@pytest.mark.virtual_time
+async def test_a_new_key_causes_no_lookup_for_those_that_have_waited_long(world: World) -> None:
+    for number in range(40):
+        await world.keys.add(f"customer{number}.example", KeyState.NEXT)
+    await asyncio.sleep(WAIT_S)
+    leading = asyncio.create_task(world.lead(PAUSE_S_MAX - 2))
+    await asyncio.sleep(2)
+    assert len(world.asked) == 40
+    world.asked.clear()
+    (key,) = await world.keys.add("new.example", KeyState.NEXT)
+    await leading
+    assert set(world.asked) == {key.name}
 
 
 async def test_commands_that_are_repeated_or_run_at_once_make_one_key(world: World) -> None:

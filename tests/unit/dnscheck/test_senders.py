@@ -1,0 +1,71 @@
+"""What `check setup` says about the records of domains that only send."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import pytest
+
+from smtpraft.admin.troubles.findings import CheckLevel
+from smtpraft.config import Config, DeliverySettings, NodeSettings, RouteSettings, SmtpSettings
+from smtpraft.delivery.smtp.source import Source
+from smtpraft.dnscheck import survey
+from smtpraft.setup.checks.records import record_findings
+from tests.unit.dnscheck.test_dns import KEY, Zone
+
+CUSTOMERS = [f"customer{number}.example" for number in range(40)]
+KEYS = {f"s1._domainkey.{domain}": KEY for domain in CUSTOMERS}
+NODE = {
+    "A mx1.example.org": ["198.51.100.1"],
+    "PTR 198.51.100.1": ["mx1.example.org"],
+    "TXT mx1.example.org": ["v=spf1 a -all"],
+}
+PUBLISHED_KEYS = {f"TXT {name}": [KEY] for name in KEYS}
+
+
+async def findings(
+    monkeypatch: pytest.MonkeyPatch,
+    zone: Mapping[str, Sequence[str]],
+    *,
+    signs: bool = True,
+    local: Sequence[str] = (),
+) -> list[tuple[CheckLevel, str]]:
+    monkeypatch.setattr(survey, "Resolver", lambda *_, **__: Zone({**NODE, **zone}))
+    monkeypatch.setattr(survey, "internet_sources", lambda _: [Source("198.51.100.1", is_configured=False)])
+    config = Config(
+        node=NodeSettings(id="a"),
+        smtp=SmtpSettings(hostname="mx1.example.org", listen=["127.0.0.1:25"], local_domains=list(local)),
+        delivery=DeliverySettings([RouteSettings("*", "mx:")]),
+    )
+    identities = {"nodes": [{"id": "a", "hostname": "mx1.example.org", "address": None, "digest": "1", "keys": {}}]}
+    signing, waiting = (KEYS, {}) if signs else ({}, KEYS)
+    found = await survey.survey(config, identities | {"records": signing}, "", {}, is_adopted=True, next_keys=waiting)
+    return [(each.level, each.text.partition(": customer")[0]) for each in record_findings(found)]
+
+
+async def test_with_right_dkim_records_nothing_is_critical_and_each_kind_of_fault_has_one_line(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    zone = {f"TXT {domain}": ["v=spf1 ip4:203.0.113.25 ~all"] for domain in CUSTOMERS[:25]}
+    zone |= {f"TXT {domain}": ["v=spf1 ip4:203.0.113.25 ip4:198.51.100.1 ~all"] for domain in CUSTOMERS[25:30]}
+    assert sorted(await findings(monkeypatch, zone | PUBLISHED_KEYS), key=lambda each: each[1]) == [
+        (CheckLevel.WARNING, "the DMARC record is missing for 40 domains that only send"),
+        (CheckLevel.WARNING, "the SPF record is missing for 10 domains that only send"),
+        (CheckLevel.WARNING, "the SPF record is wrong for 25 domains that only send"),
+        (CheckLevel.OK, "the SPF records of 5 domains that only send also name other machines"),
+    ]
+
+
+async def test_a_missing_key_is_critical_only_if_it_signs(monkeypatch: pytest.MonkeyPatch) -> None:
+    ending = "is missing for 40 domains that only send"
+    assert (CheckLevel.CRITICAL, f"the record of the DKIM key that signs {ending}") in await findings(monkeypatch, {})
+    assert await findings(monkeypatch, {}, signs=False) == [
+        (CheckLevel.WARNING, f"the {what} {ending}")
+        for what in ("SPF record", "record of the first DKIM key", "DMARC record")
+    ]
+
+
+async def test_the_spf_record_of_a_local_domain_is_critical(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = await findings(monkeypatch, PUBLISHED_KEYS, local=CUSTOMERS[:1])
+    (text,) = [text for level, text in found if level is CheckLevel.CRITICAL]
+    assert text.startswith("TXT customer0.example is missing")
