@@ -82,7 +82,8 @@ UNMAKING: Final = (
 
 async def checked(session: aiohttp.ClientSession, method: str, path: str, message: str, body: object = None) -> int:
     """Send a request, check the response against the description, and return its status."""
-    async with session.request(method, path.format(id=message, key="colour", revision=1), json=body) as answer:
+    url = path.format(id=message, key="colour", revision=1, name="example.net")
+    async with session.request(method, url, json=body) as answer:
         what = f"{method} {path} {body}: {answer.status} {answer.content_type}"
         responses = DESCRIPTION["paths"][path][method]["responses"]
         assert str(answer.status) in responses, what

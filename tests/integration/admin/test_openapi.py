@@ -48,7 +48,8 @@ async def test_a_node_answers_every_operation_as_it_is_described(tmp_path: Path)
             statuses = {path: await checked(session, "get", path, message) for path in reads}
             if changes is MAKING:
                 local = [path for path in reads if DESCRIPTION["paths"][path]["get"].get("x-role") == "machine"]
-                refused = {"/follower": 503, "/v1/config/revisions/{revision}": 404} | dict.fromkeys(local, 403)
+                refused = {"/follower": 503, "/v1/config/revisions/{revision}": 404, "/v1/domains/{name}": 404}
+                refused |= dict.fromkeys(local, 403)
                 assert {path: status for path, status in statuses.items() if status != 200} == refused
         for method, path in OPERATIONS:
             if method == "post":

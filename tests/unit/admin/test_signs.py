@@ -79,6 +79,8 @@ EVERYTHING_WRONG: Final = ClusterFacts(
         backups=BackupFacts(-86_400, [LastRun("mx1", 0, "why"), LastRun("mx2", 0, "", 7, 2)], stale_s=1),
         has_two_secrets=True,
         next_keys=[NextKey("s2", 0, None), NextKey("s3", 0, 60)],
+        first_keys=["s4"],
+        forced_keys=["s5"],
         retired_keys=[RetiredKey("s1", 0)],
     ),
 )
