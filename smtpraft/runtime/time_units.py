@@ -31,6 +31,8 @@ def seconds_in(text: str, *, needs_unit: bool = True) -> float | None:
     if (quantity := quantity_in(text)) is None:
         return None
     number, unit = quantity
+    if unit == "m" and "M" in text:
+        return None  # often meant as months, and `queue delete --until 1M` would delete nearly all mail
     unit_s = UNIT_S.get(unit) if unit or needs_unit else 1
     if unit_s is None or not 0 <= number * unit_s <= _SECONDS_MAX:
         return None

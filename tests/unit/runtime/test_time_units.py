@@ -8,6 +8,7 @@ from smtpraft.cli import main
 from smtpraft.cli.access import expiry_of
 from smtpraft.cli.entry import build_parser
 from smtpraft.cli.queue import parse_moment
+from smtpraft.client.exits import CommandError
 from smtpraft.config import Config, ConfigError
 from smtpraft.features import Feature
 from smtpraft.runtime.time_units import EXAMPLES, seconds_in
@@ -37,6 +38,12 @@ def test_every_place_takes_every_spelling(text: str, seconds: int) -> None:
 @pytest.mark.parametrize("text", ["", "30", "d", "-1d", "1e999d", "nan s", "5 fortnights", "1h30m", "9" * 200 + "s"])
 def test_any_other_text_is_no_time(text: str) -> None:
     assert seconds_in(text) is None
+
+
+@pytest.mark.parametrize("text", ["1M", "6 M "])
+def test_an_option_does_not_take_what_may_be_months_for_minutes(text: str) -> None:
+    with pytest.raises(CommandError):
+        parse_moment("--until", text, lambda: 1e9)
 
 
 @pytest.mark.parametrize(
