@@ -101,6 +101,11 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         **dict.fromkeys(("5. Refuse unknown addresses", "6. Send a message", "A private authority"), _RECEIVING),
         "A receiver in plain Python": "ops/test_receiving.py::test_the_plain_receiver_stores_each_message_once",
     },
+    "customers.md": {
+        "A separate address for newsletters": (
+            "fault/test_cluster_sources.py::test_each_message_leaves_from_its_source_through_retries_and_a_takeover"
+        ),
+    },
     "files.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
     "containers.md": {
         "A trial on one machine": "ops/test_docker.py::test_the_trial_relays_what_waited_on_the_volumes_of_a_release",

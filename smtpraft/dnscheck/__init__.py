@@ -7,6 +7,7 @@ planned    lists the records of a cluster that does not run yet, for `smtpraft s
 nodes      finds the nodes' host names and source addresses, and compares their DKIM keys
 needed     checks the A, AAAA, PTR, MX, SPF, DKIM and DMARC records
 sources    compares the addresses that mail leaves from with the published ones
+named      finds the host names and addresses of the sources that routes name
 certified  checks the records that follow from the certificates: the submission name and TLSA
 presence   finds out whether a published address leads to a node
 proposed   DNS as it will be with the proposed records

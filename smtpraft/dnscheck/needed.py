@@ -30,7 +30,7 @@ from typing import Final, TypeVar
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.dnscheck.proposed import ProposedDns
 from smtpraft.dnscheck.record import DnsRecord, RecordState
-from smtpraft.dnscheck.sources import NodeSources, public_sources, sending_addresses, stray_advice
+from smtpraft.dnscheck.sources import SOURCE_SETTING, NodeSources, public_sources, sending_addresses, stray_advice
 from smtpraft.dnscheck.spf import (
     permitted,
     repaired,
@@ -72,6 +72,8 @@ class MailHost:
     """True if all these nodes have just reported their addresses."""
     is_here: bool = False
     """True if one of them runs on this machine."""
+    setting: str = SOURCE_SETTING
+    """The setting that has the addresses of `sources`."""
 
     @property
     def purpose(self) -> str:
@@ -167,6 +169,12 @@ class RecordChecker:
         self._checked += records
         if sends_mail:
             records += await asyncio.gather(*(self._pointer(host, address) for address in self._senders[host.name]))
+        return records
+
+    async def check_source(self, host: MailHost) -> list[DnsRecord]:
+        """Like `check_host`, for the name of a route's source. It sends mail, and is no domain's MX."""
+        records = await self.check_host(host, sends_mail=True)
+        del self.addresses[host.name]
         return records
 
     async def _former(self, host: MailHost, published: Sequence[str]) -> list[str]:
@@ -403,7 +411,9 @@ def _published_addresses(host: MailHost, usable: Sequence[str], answers: Sequenc
             state, advice = RecordState.UNKNOWN, no_answer(answer)
         elif strays:
             state = RecordState.DIFFERENT if published else RecordState.MISSING
-            advice = ". ".join(stray_advice(node, source, host.name, published) for node, source in strays)
+            advice = ". ".join(
+                stray_advice(node, source, host.name, published, host.setting) for node, source in strays
+            )
         elif unused := [each for each in published if each not in sending_addresses(usable, host.nodes, host.sources)]:
             advice = f"no mail leaves from {_listed(unused)}: remove it from {host.name} if the node does not have it"
         if values := tuple(dict.fromkeys([*published, *(source.address for _, source in strays)])):

@@ -11,6 +11,7 @@ from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse
 from smtpraft.config import Config
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.smtp.source import Source
+from smtpraft.dnscheck.named import source_hints, source_hosts, sources_by_node
 from smtpraft.dnscheck.needed import MailHost
 from smtpraft.dnscheck.sources import NodeSources, public_sources
 from smtpraft.protocols.mail.mailbox import canonical_domain
@@ -23,6 +24,9 @@ class Nodes:
     """The host names of the cluster's nodes, and the findings about them."""
 
     hosts: list[MailHost] = field(default_factory=list)
+    source_hosts: list[MailHost] = field(default_factory=list)
+    """The host names of their sources for routes."""
+    source_hints: list[str] = field(default_factory=list)
     nameless: list[str] = field(default_factory=list)
     """The ids of nodes whose host names are unknown or not usable on the internet."""
     is_complete: bool = True
@@ -109,9 +113,23 @@ def nodes_of(
         is_up = all(node in reported for node in ids)
         sent_from = {} if own_sources is None else its_sources  # receivers see a relay's address, not the node's
         found.hosts.append(MailHost(name, tuple(ids), tuple(dict.fromkeys(known_as)), sent_from, is_up, own in ids))
+    if own_sources is not None:
+        _add_route_sources(found, config, rows)
     if rows:
         _compare_keys(found, own, rows, identities.get("records") or {}, keys, is_adopted)
     return found
+
+
+def _add_route_sources(found: Nodes, config: Config, rows: Sequence[Mapping[str, Any]]) -> None:
+    by_node = sources_by_node(config, rows)
+    found.source_hints += source_hints(config, by_node)
+    for host in source_hosts(by_node, private=config.delivery.private_destinations):
+        if any(host.name == other.name for other in found.hosts):
+            found.problems.append(
+                f"{host.name} is a node's smtp.hostname: give {host.setting} of {host.nodes[0]} a name of its own"
+            )
+        else:
+            found.source_hosts.append(host)
 
 
 def _sources(found: Nodes, own: str, reported: NodeSources, own_sources: Sequence[Source]) -> NodeSources:

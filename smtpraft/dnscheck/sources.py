@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
 
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.smtp.source import Source
+
+SOURCE_SETTING: Final = "delivery.source_address"
 
 NodeSources = Mapping[str, Sequence[Source]]
 """The source addresses of each node, by node id. A node whose addresses are unknown is absent."""
@@ -36,28 +39,30 @@ def sending_addresses(published: Sequence[str], nodes: Sequence[str], sources: N
     return list(dict.fromkeys([*(a for a in published if not only_receives(a)), *(address for _, address in public)]))
 
 
-def stray_advice(node: str, source: Source, name: str, published: Sequence[str]) -> str:
+def stray_advice(node: str, source: Source, name: str, published: Sequence[str], setting: str) -> str:
     """Return what to do about a `source` that is not among `published`, the addresses of `name` in its family."""
-    chooser = "delivery.source_address" if source.is_configured else "the kernel's choice"
+    chooser = setting if source.is_configured else "the kernel's choice"
     fact = f"Mail of {node} leaves from {source.address} ({chooser}), which is not an address of {name}"
     publish = "publish this record, and the PTR and SPF records for that address"
     if published:
-        return f'{fact}: put "{published[0]}" into delivery.source_address of {node}, or {publish}'
+        return f'{fact}: put "{published[0]}" into {setting} of {node}, or {publish}'
+    if setting != SOURCE_SETTING:
+        return f"{fact}: remove it there, or {publish}"
     other = "ipv4" if ":" in source.address else "ipv6"
     return f'{fact}: set delivery.inet = "{other}" on {node}, or {publish}'
 
 
-def source_problems(sources: NodeSources, *, private: bool) -> Iterator[str]:
+def source_problems(sources: NodeSources, setting: str = SOURCE_SETTING, *, private: bool) -> Iterator[str]:
     """Yield a message for each source address that mail cannot leave from. `private`: servers may be on loopback."""
     for node, its_sources in sources.items():
         for address, _, is_present in its_sources:
             if not is_present:
                 yield (
                     f"the machine of {node} does not have the address {address}, so its mail waits: correct its "
-                    "delivery.source_address (behind NAT, write the private address)"
+                    f"{setting} (behind NAT, write the private address)"
                 )
             elif ipaddress.ip_address(address).is_loopback and not private:
-                yield f"no other machine can be reached from {address}: correct delivery.source_address of {node}"
+                yield f"no other machine can be reached from {address}: correct {setting} of {node}"
 
 
 def source_notes(name: str, published: Sequence[str], nodes: Sequence[str], sources: NodeSources) -> Iterator[str]:

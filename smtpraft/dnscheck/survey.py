@@ -86,8 +86,8 @@ async def survey(
     sources = list(internet_sources(config.delivery)) if sends_mail(config) else None
     nodes = nodes_of(config, identities, why, keys, sources, is_adopted=is_adopted, own_addresses=own_addresses)
     nodes.problems += problems
-    for host in nodes.hosts:
-        nodes.problems += source_problems(host.sources, private=config.delivery.private_destinations)
+    for host in (*nodes.hosts, *nodes.source_hosts):
+        nodes.problems += source_problems(host.sources, host.setting, private=config.delivery.private_destinations)
     wanted = list(wanted_domains(config, keys, only, next_keys))
     delivery = config.delivery
     resolver = Resolver(delivery.nameservers, dnssec=delivery.dnssec)
@@ -215,7 +215,8 @@ def _hints(
         )
     routes = Routes(config.delivery.routes)
     for sender in dict.fromkeys(route.sender for route in config.delivery.routes if route.sender not in ("", "<>")):
-        if _has_own_relay(routes, sender if "@" in sender else f"@{sender}"):
+        example = f"{sender}nowhere.invalid" if sender.endswith("@") else sender if "@" in sender else f"@{sender}"
+        if _has_own_relay(routes, example):
             yield f"mail from {sender} leaves through a relay: ask its operator what that domain's SPF record needs"
     signed = _by_domain(keys)
     for domain in wanted:
@@ -237,15 +238,19 @@ async def _check_records(
     else:
         needed.addresses |= {host.name: [] for host in nodes.hosts}  # in this order, whichever answer comes first
         found = await asyncio.gather(*(needed.check_host(host, sends_mail=sends) for host in nodes.hosts))
+        found += await asyncio.gather(*map(needed.check_source, nodes.source_hosts))
     certified, hints = await _check_certificate_records(config, nodes, needed, shown) if needed.addresses else ([], [])
     domains = {domain.name for domain in wanted}
-    greeted = [host for host in nodes.hosts if sends and host.name not in domains]
+    greeted = [host for host in (*nodes.hosts, *nodes.source_hosts) if sends and host.name not in domains]
     greetings, of_domains = await asyncio.gather(
         asyncio.gather(*map(needed.check_helo_spf, greeted)),
         asyncio.gather(*(_check_domain(config, needed, domain) for domain in wanted)),
     )
     for host in nodes.hosts if sends else ():
         hints += source_notes(host.name, needed.addresses[host.name], host.nodes, host.sources)
+    for host in nodes.source_hosts:
+        hints += source_notes(host.name, host.known_as, host.nodes, host.sources)
+    hints += nodes.source_hints
     hints += [
         f"{host.name} was not compared with the public address of its node, which is not known here, as behind NAT: "
         "make sure that DNS has the present one"

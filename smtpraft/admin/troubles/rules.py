@@ -33,7 +33,19 @@ from smtpraft.types import NodeId, node_order
 
 KINDS: Final = (
     *("database", "stalled"),
-    *("majority", "restored", "document", "store", "relay", "refusals", "logins", "filter", "ready", "behind"),
+    *(
+        "majority",
+        "restored",
+        "document",
+        "store",
+        "relay",
+        "source",
+        "refusals",
+        "logins",
+        "filter",
+        "ready",
+        "behind",
+    ),
     *("kept", "lost", "maildir", "ageing", "poison", "certificate"),
     *("way-out", "settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
     *("backup", "mailbox-copies", "erasing", "load"),
@@ -551,6 +563,20 @@ def _maildirs(facts: ClusterFacts) -> Iterator[TroubleView]:
         )
 
 
+def _sources(facts: ClusterFacts) -> Iterator[TroubleView]:
+    lacked = [set(condition.lacked_sources) for condition in facts.conditions.values()]
+    if lacked and (names := sorted(set.intersection(*lacked))):
+        start = f"Start {', '.join(facts.missing)} if the source is there. Otherwise add" if facts.missing else "Add"
+        yield TroubleView(
+            "source",
+            _CRITICAL,
+            f"No {'running ' if facts.missing else ''}node has the source {', '.join(names)}: its mail waits",
+            ["A route names it, and its mail leaves from no other address."],
+            f"{start} it to `delivery.sources` in a node's own file, with an address of that machine, and reload "
+            "that node; or correct the route's `source`. Then run `smtpraft queue flush`.",
+        )
+
+
 def _ways_out(facts: ClusterFacts) -> Iterator[TroubleView]:
     for node, condition in facts.conditions.items():
         if ways := condition.no_way_out:
@@ -562,7 +588,7 @@ def _ways_out(facts: ClusterFacts) -> Iterator[TroubleView]:
                 if first.peer
                 else f"{node} lacks its source address",
                 [f"{way.site}, from {node}: {way.reason}" if way.peer else way.reason for way in ways],
-                f"Check the addresses, routes, firewall and resolver of {node}, and its `delivery.source_address`. "
+                f"Check the addresses, routes, firewall and resolver of {node}, and its source addresses. "
                 "Meanwhile that mail leaves by another node.",
             )
 
@@ -1077,7 +1103,7 @@ def _load(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_leaders, _stalls, _majority, _outages, _ways_out, _filters, _readiness, _lags, _queue, _certificates),
-    *(_refusals, _harm, _losses, _routine_losses, _logins, _maildirs),
+    *(_sources, _refusals, _harm, _losses, _routine_losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
     *(_erasing, _backups, _mailbox_copies, _load),
 ]

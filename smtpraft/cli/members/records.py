@@ -67,6 +67,9 @@ def records_of(
         yield f'; the TXT record "{HELO_SPF}" of its host name'
     elif name not in (*staying, *domains):
         yield in_zone(name, "TXT", HELO_SPF)
+    for source in own.get("named_sources", ()):
+        addresses = " and ".join(each["address"] for each in source["addresses"])
+        yield f"; for its source {source['name']}: {addresses} under {source['hostname']}, in SPF, and the PTR record"
 
 
 def _addresses(row: Mapping[str, Any]) -> set[str]:

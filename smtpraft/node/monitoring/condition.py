@@ -33,7 +33,7 @@ from smtpraft.admin.troubles.mailbox_copies import MailboxCopiesView
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, NoArguments
 from smtpraft.cluster.base.repairs import ErasureReport, StateReport
-from smtpraft.config import configured_filters
+from smtpraft.config import SOURCES_MAX, configured_filters
 from smtpraft.delivery.attempt import FailureScope, RecipientResult
 from smtpraft.delivery.judge.replies import Words, is_listed, is_paused, is_refused_copy, quoted, words_of
 from smtpraft.delivery.judge.tallies import Tally
@@ -42,6 +42,7 @@ from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.schedule.destination import DestinationQueue, Outage
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.session import STARTTLS
+from smtpraft.delivery.smtp.source import usable_sources
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
 from smtpraft.node.monitoring.copies import copies_view
 from smtpraft.node.monitoring.parts import MonitoredNode
@@ -147,10 +148,12 @@ class OwnCondition:
         ]
         routes = self.failing_routes().listed[:OUTAGES_MAX]
         harmed = self._delivery.troubles.harmed()
+        lacked = [name for name, is_usable in usable_sources(self._delivery.settings).items() if not is_usable]
         return NodeCondition(
             hostname=config.smtp.hostname,
             outages=sorted(self.observe_outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
             no_way_out=self._no_way_out(),
+            lacked_sources=lacked[:SOURCES_MAX],
             filters=sorted(filters, key=lambda each: not each.problem)[:FILTERS_MAX],
             not_ready=list(mail.readiness.failed()),
             wall_ahead_s=parts.client.wall_ahead_ms() // 1000,
@@ -301,14 +304,16 @@ class OwnCondition:
     def _no_way_out(self) -> list[NoWayOut]:
         """Return the first destinations that only other nodes reach, the operator's own before other domains."""
         delivery = self._delivery
-        stranded = sorted(delivery.reassigner.stranded, key=lambda each: each.destination.mx)[:OUTAGES_MAX]
+        own = {"", *delivery.settings.sources}  # it is no fault that a source is on other nodes only
+        stranded = [each for each in delivery.reassigner.stranded if each.destination.source in own]
+        stranded = sorted(stranded, key=lambda each: each.destination.mx)[:OUTAGES_MAX]
         found = [
             NoWayOut(cut(to.site, NAME_BYTES_MAX), cut(why, PROBLEM_BYTES_MAX), peer) for to, why, peer in stranded
         ]
         sends_smtp = any(each.transport is RouteKind.SMTP for each in delivery.routes.destinations)
         if not found and sends_smtp and delivery.reassigner.others():
             with contextlib.suppress(OSError):  # no descriptor is left for the test
-                return [NoWayOut("", problem) for problem in source_problems(delivery.settings)]
+                return [NoWayOut("", problem) for problem in source_problems(delivery.settings)[:OUTAGES_MAX]]
         return found
 
     def _failed_lookups(self) -> dict[Destination, str]:
