@@ -118,7 +118,11 @@ REFUSALS: Final = {
         "it runs with another data directory than the cluster knows",
         f"{MOUNT} If the disk is lost, {_REPLACE}.",
     ),
-    "VERSION": Explanation("it runs a release that does not fit", "Upgrade the node that has the older release."),
+    "VERSION": Explanation(
+        "it runs a release that does not fit",
+        "Upgrade the nodes that have the older release. If they are the majority, first back up and stop all nodes: "
+        "once a majority runs the newer release, the only way back is the backup.",
+    ),
     "TLS_REQUIRED": Explanation(
         "TLS fails between the nodes", "Let TLS pass to and from {node}, and give all nodes the same `cluster.tls`."
     ),

@@ -55,6 +55,14 @@ def test_a_known_cause_takes_the_place_of_the_advice_to_start(sighting: Sighting
     assert not re.search("--replace|member replace", trouble.remedy) or "aside, keep that" in trouble.remedy
 
 
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_nobody_is_told_to_upgrade_a_majority_without_a_backup(has_quorum: bool) -> None:
+    """A second node of three raises the level, and no hold prevents that."""
+    sighting = Sighting("c", "refused", Reason.VERSION.name)
+    (trouble,) = judged(sighting, has_quorum=has_quorum, missing=["c"] if has_quorum else ["a", "c"]).troubles
+    assert "first back up and stop all nodes" in trouble.remedy
+
+
 def test_the_headline_says_why_a_member_has_stopped() -> None:
     view = judged(Sighting("c", "exited", "StateDamaged"))
     assert view.headline == "Mail is accepted, but c is missing: its database is damaged"
