@@ -96,6 +96,11 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         "Repeats": "fault/test_cluster_repeats.py::test_postfix_adds_keys_and_keeps_its_checks_of_attachments",
         "Outcomes": "ops/test_programs.py::test_the_command_curl_and_the_webhook_report_a_delivery",
     },
+    "customers.md": {
+        "Customers' domains": (
+            "integration/node/test_send_only.py::test_a_script_adds_customers_whose_keys_sign_once_dns_shows_them"
+        ),
+    },
     "receiving.md": {
         **dict.fromkeys(("1. Make a password", "2. Prepare Rails", "4. Add the route"), _RECEIVING),
         **dict.fromkeys(("5. Refuse unknown addresses", "6. Send a message", "A private authority"), _RECEIVING),
