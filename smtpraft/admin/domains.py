@@ -22,7 +22,7 @@ DOMAINS_MAX: Final = 200
 RECORDS_MAX: Final = 500
 FRESH_S: Final = 30.0
 CHECK_S: Final = 60.0
-_SKIP_DIGITS: Final = 7
+_SKIP: Final = FieldRule("skip must be a number", before=lambda text: decimal(text, 9))
 
 
 class DomainView(Struct):
@@ -68,11 +68,7 @@ class DomainsQuery(Struct):
     check: Annotated[str, choices("1"), doc(f"Begin a check of DNS, unless one ended in the last {FRESH_S:.0f} s.")] = (
         ""
     )
-    skip: Annotated[
-        int,
-        Meta(ge=0, le=10**_SKIP_DIGITS - 1, description="Leave out this many domains."),
-        FieldRule("skip must be a number", before=lambda text: decimal(text, _SKIP_DIGITS)),
-    ] = 0
+    skip: Annotated[int, Meta(ge=0, description="Leave out this many domains."), _SKIP] = 0
 
 
 class DomainsView(Struct):
