@@ -103,3 +103,13 @@ class RecordStore(Protocol):
         Raises:
             SmtpRaftError: the write failed, or its outcome is unknown.
         """
+
+
+class SenderChooser(Protocol):
+    """Chooses the envelope sender for a route with `return_path`: `policy.recipients.leaving.ReturnPaths`."""
+
+    def at_once(self, info: MessageInfo, content: Sequence[bytes], domain: str) -> str | None:
+        """Return the sender with which a message leaves, or None if that needs `sender_for`."""
+
+    async def sender_for(self, info: MessageInfo, content: Sequence[bytes], domain: str) -> str:
+        """Like `at_once`, but it may wait for the cluster. `content` includes at least the header section."""

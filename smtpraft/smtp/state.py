@@ -17,7 +17,7 @@ from smtpraft.protocols.mail.mailbox import canonical_local_part, original_addre
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import original_recipient
 from smtpraft.smtp.policy import IpAddress, Rights, address_literal
-from smtpraft.spool.types import NO_SUMMARY, HeaderSummary
+from smtpraft.spool.types import NO_SUMMARY, HeaderSummary, MailReport
 
 BEHIND_WAIT_S: Final = (
     60.0  # beyond the commit deadline, on a node that is catching up: a closed session is a duplicate
@@ -182,6 +182,11 @@ class Transaction:
 
     fingerprint = b""
     """Set by `RepeatKey` if the message has a key against repeats."""
+
+    report_addresses: Mapping[str, RecipientAnswer] = MappingProxyType({})
+    """The recipients, as written, whose lookup says that they take reports."""
+    reports: tuple[MailReport, ...] = ()
+    """Set by `ReadReport`."""
 
     recipients_bytes = 0
     """An upper bound for the size of the recipients in the message's log entry."""

@@ -45,6 +45,8 @@ class SmtpStatistics:
         "filter_verdicts", "Verdicts of milters, handlers and sender checks.", "filter", "step", "verdict"
     )
     rules_applied: Counter[str] = labelled("rules_applied", "Transactions on which a rule has acted.", "rule")
+    reports: Counter[str] = labelled("reports_received", "Messages to a return path or to `complaints@`.", "kind")
+    """The kinds are `bounced`, `complained`, `unclear`, `no-failure` (a delay or a success) and `unlinked`."""
     filter_processes: int = counter("filter_processes_started", "Filter processes started.")
     filters_tried: int = state(int)
     """Above 0 once `broken_filters` is known."""

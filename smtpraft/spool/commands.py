@@ -15,7 +15,7 @@ an offset into the command, and applying a command does not parse it.
                     checks, and the names of the rules that acted;
                     in version 7 also its fingerprint; in version 8
                     also its `Provenance`; in version 9 also its
-                    `HeaderSummary`
+                    `HeaderSummary`; in version 10 also each `MailReport`
     CHUNK           upload id, number from 0                       a part of a message
     FORGET_UPLOAD   upload id                                      -
     OUTCOMES        outcomes; each with its bounce's length        the bounces, one after the other
@@ -48,7 +48,7 @@ KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those af
 EXPIRE_KEPT have 6, DELETE_RECIPIENTS has 10, and all others 1.
 ACCEPT also exists in version 3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT
 and OUTCOMES also exist in version 4, which a cluster uses from level 3 on. Version 5 of ACCEPT is only for mail that
-has one of its fields, and so are versions 7, 8 and 9.
+has one of its fields, and so are versions 7 to 10.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
 level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3, version 5 from level 4, and so on.
 
@@ -72,6 +72,7 @@ from smtpraft.spool.types import (
     Envelope,
     Forwarded,
     HeaderSummary,
+    MailReport,
     Outcome,
     Provenance,
     RecipientState,
@@ -209,6 +210,11 @@ class MarkedAcceptHeader(KeyedAcceptHeader, array_like=True, frozen=True, gc=Fal
 class SummaryAcceptHeader(MarkedAcceptHeader, array_like=True, frozen=True, gc=False):
     summary: HeaderSummary = NO_SUMMARY
     """For the history. The queue does not store it."""
+
+
+class ReportAcceptHeader(SummaryAcceptHeader, array_like=True, frozen=True, gc=False):
+    reports: tuple[MailReport, ...] = ()
+    """For the history. The queue does not store them."""
 
 
 class ChunkHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -390,6 +396,7 @@ _JUDGED_VERSION: Final = 5
 _KEYED_VERSION: Final = 7
 _MARKED_VERSION: Final = 8
 _SUMMARY_VERSION: Final = 9
+_REPORT_VERSION: Final = 10
 _ACCEPT_VERSIONS: Final = {
     AcceptHeader: 1,
     AcceptMoreHeader: _MORE_VERSION,
@@ -398,6 +405,7 @@ _ACCEPT_VERSIONS: Final = {
     KeyedAcceptHeader: _KEYED_VERSION,
     MarkedAcceptHeader: _MARKED_VERSION,
     SummaryAcceptHeader: _SUMMARY_VERSION,
+    ReportAcceptHeader: _REPORT_VERSION,
 }
 _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] = {
     (ACCEPT, _MORE_VERSION): msgspec.msgpack.Decoder(AcceptMoreHeader),
@@ -406,6 +414,7 @@ _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] =
     (ACCEPT, _KEYED_VERSION): msgspec.msgpack.Decoder(KeyedAcceptHeader),
     (ACCEPT, _MARKED_VERSION): msgspec.msgpack.Decoder(MarkedAcceptHeader),
     (ACCEPT, _SUMMARY_VERSION): msgspec.msgpack.Decoder(SummaryAcceptHeader),
+    (ACCEPT, _REPORT_VERSION): msgspec.msgpack.Decoder(ReportAcceptHeader),
     (OUTCOMES, _FULL_VERSION): msgspec.msgpack.Decoder(FullOutcomesHeader),
     (OUTCOMES, _COPIED_VERSION): msgspec.msgpack.Decoder(CopiedOutcomesHeader),
 }
@@ -460,11 +469,13 @@ def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, 
         chunk_count,
         chunk_bytes,
     )
-    has_summary = envelope.summary != NO_SUMMARY
+    has_summary = envelope.summary != NO_SUMMARY or bool(envelope.reports)
     if envelope.held or envelope.trace or envelope.fingerprint or envelope.provenance is not None or has_summary:
         reason = envelope.held and _utf8(envelope.held[:REASON_CHARS_MAX])
         more = (envelope.dsn, envelope.forwarded, reason, envelope.trace, envelope.tls, envelope.message_id)
         marks = (envelope.sender_results, envelope.rules, envelope.fingerprint, envelope.provenance)
+        if envelope.reports:
+            return ReportAcceptHeader(*fields, *more, *marks, envelope.summary, envelope.reports)
         if has_summary:
             return SummaryAcceptHeader(*fields, *more, *marks, envelope.summary)
         if envelope.provenance is not None:
@@ -525,6 +536,8 @@ def envelope_bytes(envelope: Envelope) -> int:
         size_bytes += len(envelope.forwarded.sender) + 3 * len(envelope.forwarded.recipients)
     if envelope.provenance is not None:
         size_bytes += len(_encode_header(envelope.provenance))
+    if envelope.reports:
+        size_bytes += len(_encode_header(envelope.reports))
     return size_bytes
 
 

@@ -18,6 +18,8 @@ import msgspec
 
 EXPIRED: Final = b"x"
 """The `effects` of a DELETE that stands for EXPIRE_QUARANTINE."""
+REPORTING: Final = b"r"
+"""The `effects` of an ACCEPT whose header has reports. So the feed need not decode every ACCEPT."""
 REPEATED: Final = "repeated"
 UNREPORTED: Final = "unreported"
 """Recipients have failed, their sender is not told, and they are not kept."""
@@ -92,7 +94,8 @@ class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     size_bytes: int = 0
     """For ACCEPT: the size of the message."""
     effects: bytes = b""
-    """For OUTCOMES: the `EFFECT_` bits of each outcome; 0 if it was ignored. For DELETE: maybe `EXPIRED`."""
+    """For OUTCOMES: the `EFFECT_` bits of each outcome; 0 if it was ignored. For DELETE: maybe `EXPIRED`.
+    For ACCEPT: maybe `REPORTING`."""
     cause: int = 0
     """For a notification: the number of the message that it is about."""
     copies: bytes = b""

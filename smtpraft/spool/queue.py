@@ -83,6 +83,7 @@ from smtpraft.spool.history_journal import (
     FATES,
     LATE_MS,
     REPEATED,
+    REPORTING,
     REQUEUED,
     UNREPORTED,
     EnvelopeCopy,
@@ -252,7 +253,8 @@ class Queue:
             why = f"released to corrected addresses as {id_of_number(message.number)}"
             self._note_fate(item, Fate(message.provenance.replaces, REQUEUED, why))
         self.counters.accepted += 1
-        self._note(ACCEPT, item, item.data[PREFIX_BYTES:body_offset], message.size_bytes)
+        effects = REPORTING if isinstance(header, commands.ReportAcceptHeader) else b""
+        self._note(ACCEPT, item, item.data[PREFIX_BYTES:body_offset], message.size_bytes, effects)
         return id_of_number(message.number), _APPLIED
 
     def _repeat(self, item: Command, header: KeyedAcceptHeader, first: int) -> tuple[object, bytes]:

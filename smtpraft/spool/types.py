@@ -216,6 +216,26 @@ class HeaderSummary(msgspec.Struct, frozen=True, gc=False, array_like=True):
 NO_SUMMARY: Final = HeaderSummary()
 
 
+class ReportedMessage(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The message that an authentic return path names; see `policy/recipients/returnpath.py`."""
+
+    number: int
+    accepted_s: int
+    """In cluster time. With the sender, it tells the message from one that has its number after a restore."""
+    sender: str
+
+
+class MailReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What a late bounce or a complaint says about some recipients: a `protocols.mail.reports.ReportFinding`."""
+
+    original: ReportedMessage
+    what: str
+    status: str = ""
+    reply: str = ""
+    recipients: tuple[tuple[str, str], ...] = ()
+    """The final and the original address of each, as a stranger has written them."""
+
+
 class Envelope(msgspec.Struct, frozen=True, gc=False):
     """A message's sender and recipients, and the client that sent it. `sender` is "" for the null reverse-path `<>`."""
 
@@ -247,6 +267,8 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     provenance: Provenance | None = None
     """Set whenever `dsn` is."""
     summary: HeaderSummary = NO_SUMMARY
+    reports: tuple[MailReport, ...] = ()
+    """What the message reports about an earlier one. It needs `Feature.RETURN_PATHS`."""
 
 
 class RecipientState(enum.StrEnum):

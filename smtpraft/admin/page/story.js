@@ -1,10 +1,11 @@
 // The dialog with one message's story and its actions. While it is open, the URL names it: `#mail?id=…`.
 
-const STEP_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad", held: "lead" };
+const STEP_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad", bounced: "bad", complained: "bad", unclear: "warn", held: "lead" };
 // The steps that a person can cause, each with its word in the record of changes.
 const RECORDED_STEPS = { held: "held", released: "released", deleted: "deleted", flushed: "retried" };
 const RECORDED_WITHIN_S = 10;  // between the record of a request and the step that it has caused
-const NOTIFICATION_STEP = /^(.*notification (?:is|about) )([0-9A-Z]{12})$/s;
+const NOTIFICATION_STEP = /^(.*(?:notification|report) (?:is|about) )([0-9A-Z]{12})$/s;
+const LINKING_STEPS = ["accepted", "notified", "bounced", "complained", "unclear"];
 let story = null;  // the dialog's content: its key, the result, the changes that name it, and the header or source if read
 
 // A refusal has no queue id. Its time, node and first recipient name it.
@@ -104,8 +105,8 @@ function stepText(step) {
   if (author) return [isolated(`${RECORDED_STEPS[step.what]} by ${author}`)];
   const isWritten = story.result.is_bounce && step.what === "accepted";
   const text = isWritten ? step.text.replace(/^from <> by itself/, "written by this cluster") : step.text;
-  const linked = (isWritten || step.what === "notified") && NOTIFICATION_STEP.exec(text);
-  return linked ? [linked[1], el("a", { href: mailUrl({ id: linked[2] }) }, linked[2])] : [isolated(text)];
+  const linked = LINKING_STEPS.includes(step.what) && NOTIFICATION_STEP.exec(text);
+  return linked ? [isolated(linked[1]), el("a", { href: mailUrl({ id: linked[2] }) }, linked[2])] : [isolated(text)];
 }
 // The queue does not know who has changed a message. The record of changes does, if it names the message's id.
 function authorOfStep(step) {

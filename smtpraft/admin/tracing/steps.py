@@ -9,12 +9,14 @@ from msgspec import UNSET, Struct, UnsetType
 
 from smtpraft.admin.views import Time, doc
 from smtpraft.protocols.mail.benchdomain import is_bench_address
+from smtpraft.protocols.mail.reports import BOUNCED, COMPLAINED, UNCLEAR
 from smtpraft.spool.ends import DISCARD_REPLY, End
 from smtpraft.spool.history.accepted import original_recipients
 from smtpraft.spool.history.refusals import RefusedMail
+from smtpraft.spool.history.reports import Linked
 from smtpraft.spool.history.scanning import Position
 from smtpraft.spool.history.search import FoundMessage
-from smtpraft.spool.history.story import EVENTS_FIRST, EVENTS_MAX, NAMED_MAX, Acceptance, Story, StoryEvent
+from smtpraft.spool.history.story import EVENTS_FIRST, EVENTS_MAX, NAMED_MAX, Acceptance, LateReport, Story, StoryEvent
 from smtpraft.spool.history_journal import REPEATED, REQUEUED, UNREPORTED
 from smtpraft.spool.types import (
     ORDINAL_BITS,
@@ -32,6 +34,11 @@ _OPERATOR_TEXTS: Final = {
     "deleted": End.DELETED.text,
     "done": "left the queue",
     "dropped": "dropped: it was kept for a week, or too much mail was kept",
+}
+_REPORT_TEXTS: Final = {
+    BOUNCED: "a later server has returned the message",
+    COMPLAINED: "a recipient has reported the message as spam",
+    UNCLEAR: "mail has come back that names no recipient's failure in a standard form",
 }
 _STAGES: Final = {"mail": "MAIL", "rcpt": "RCPT", "data": "the end of the message"}
 
@@ -80,6 +87,9 @@ def story_steps(story: Story, info: MessageInfo | None) -> list[TraceStepView]:
         if is_requeued and step.end is End.DELETED and not event.ordinals:
             step.text, step.end = _OPERATOR_TEXTS["done"], UNSET
         steps.append(step)
+    for late, link in story.linked_reports:
+        step = _report_step(late, link, addresses)
+        steps.insert(next((at for at, each in enumerate(steps) if _is_after(each, step)), len(steps)), step)
     if queued is not None:
         steps += _taken_over_steps(owner, queued.owner, queued.epoch)
         steps += _queued_steps(story, queued)
@@ -121,6 +131,8 @@ def _accepted_steps(accepted: Acceptance) -> list[TraceStepView]:
     if accepted.cause:
         text += f": a notification about {id_of_number(accepted.cause)}"
     text += _verdicts_text(header.sender_results, header.rules)
+    if header.reports:
+        text += f": a report about {id_of_number(header.reports[0].original.number)}"
     steps = [_step(accepted.at_ms, "accepted", accepted.node, text)]
     if header.reason:
         steps.append(_step(accepted.at_ms, "held", accepted.node, header.reason))
@@ -171,6 +183,20 @@ def _event_step(event: StoryEvent, addresses: Sequence[str]) -> TraceStepView:
         step.text = f"<{'>, <'.join(step.recipients)}>{more}: {reply}{server}"
     step.end = _end_of(event, recipients) or UNSET
     return step
+
+
+def _report_step(late: LateReport, link: Linked, addresses: Sequence[str]) -> TraceStepView:
+    recipients = [addresses[ordinal] for ordinal in link.ordinals]
+    text = _with_status(link.status, link.reply) or _REPORT_TEXTS[link.what]
+    text = f"{_listed(recipients)}: {text}" if recipients else text
+    step = _step(late.at_ms, link.what, late.node, f"{text}; the report is {id_of_number(late.number)}")
+    step.index, step.recipients = late.number >> ORDINAL_BITS, recipients[:NAMED_MAX]
+    step.status, step.reply = link.status or UNSET, link.reply or UNSET
+    return step
+
+
+def _is_after(step: TraceStepView, other: TraceStepView) -> bool:
+    return (step.index or 0) > (other.index or 0)
 
 
 def _end_of(event: StoryEvent, recipients: Sequence[str]) -> End | None:

@@ -13,6 +13,7 @@ from smtpraft.delivery.attempt import (
 )
 from smtpraft.delivery.content.text import SignAgain
 from smtpraft.delivery.copies.keeper import MailboxCopies
+from smtpraft.delivery.interfaces import SenderChooser
 from smtpraft.delivery.judge.deferrals import Deferrals
 from smtpraft.delivery.judge.records import RouteRecords
 from smtpraft.delivery.outcomes import DeliveryMetrics
@@ -43,6 +44,7 @@ class WorkSource(Protocol):
     sandbox: Sandbox
     sign_again: SignAgain | None
     rewriter: SenderRewriter
+    return_paths: SenderChooser | None
     looping_routes: LoopingRoutes
     texts: StoredTexts
     copies: MailboxCopies | None

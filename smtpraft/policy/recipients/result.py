@@ -8,7 +8,7 @@ from typing import Final, Protocol
 import msgspec
 
 from smtpraft.protocols.mail.mailbox import split
-from smtpraft.spool.types import Forwarded
+from smtpraft.spool.types import Forwarded, ReportedMessage
 
 
 class RecipientAnswer(msgspec.Struct, array_like=True, frozen=True):
@@ -28,6 +28,12 @@ class RecipientAnswer(msgspec.Struct, array_like=True, frozen=True):
     """True if the mail store could not be asked about `addresses`."""
     is_catch_all: bool = False
     """True if `addresses` are those of the domain's catch-all."""
+    takes_reports: bool = False
+    """True for a return path, and for `complaints@` in a bounce domain; see `smtp/checks/reports.py`."""
+    original: ReportedMessage | None = None
+    """For a return path: the message that it names."""
+    needs_target: bool = False
+    """True if `addresses` has only the address itself, and the message's text decides where the mail goes."""
 
 
 def forwarded(sender: str, recipients: Sequence[str], serves: Callable[[str], bool]) -> Forwarded | None:

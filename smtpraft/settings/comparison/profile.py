@@ -54,7 +54,7 @@ class Profile(msgspec.Struct, frozen=True):
 
     @property
     def domains(self) -> Sequence[str]:
-        """The canonical names of `smtp.local_domains`."""
+        """The canonical names of `smtp.local_domains`, and the bounce domains."""
         return self.settings.get(DOMAINS, [])
 
     @property
@@ -85,7 +85,7 @@ def profile_of(config: Config, routes: Routes, keys: Sequence[DkimKey]) -> Packe
     lines = list(map(described, config.delivery.routes))
     routes_overlap = any(route.sender or route.domain.startswith(".") for route in config.delivery.routes)
     canonical: dict[str, Value] = {
-        DOMAINS: sorted(set(map(canonical_domain, smtp.local_domains))),
+        DOMAINS: sorted(set(map(canonical_domain, config.smtp_in_effect.local_domains))),
         "smtp.relay_networks": sorted({str(ipaddress.ip_network(text)) for text in smtp.relay_networks}),
         "smtp.blocklists": sorted(shown_zone(canonical_domain(zone)) for zone in smtp.blocklists),
         "smtp.milters": list(map(_filter, smtp.milters)),

@@ -10,13 +10,16 @@ The envelope of an outcome is an earlier record, and is found by the same rule. 
 before. So a silent node is not waited for if another has a copy of the envelope (see `history_journal`), or if all
 others have dropped that time by the history's limits. An envelope from a node of release 0.6.0 does not mark the hidden
 copies, so it is made anew from that node's records.
+
+A report whose original no node has is no outcome, and no gap. A silent minority is not waited for: a stranger who has
+a return path from before a restore could otherwise stop every reader's feed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -111,7 +114,22 @@ class OutcomeFeed:
             trails = await self._trails([events[place] for place in places], through, silent)
             for place in places:
                 events[place] = trails.completed(events[place])
-        return FeedPage(events, part.last, has_gap, part.last < through)
+        return FeedPage([event for event in events if event.report is None], part.last, has_gap, part.last < through)
+
+    async def acceptances(self, numbers: Collection[int]) -> Trails:
+        """Return what the nodes that answer have of the acceptances of these messages, which this node has applied.
+
+        Raises:
+            NotReplicated: this node does not know the members yet.
+        """
+        trails = Trails()
+
+        def add(answer: Trails) -> bool:
+            trails.add(answer)
+            return all(number in trails.accepted_ms for number in numbers)
+
+        await self._collect(TRAILS, TrailsRequest(sorted(numbers), [], self._node.status().applied_index), add, set())
+        return trails
 
     async def _commit_index(self, since: float) -> int:
         if self._confirmed[0] <= since:
@@ -134,6 +152,8 @@ class OutcomeFeed:
         answers = await self._collect(TRAILS, request, add, silent)
         expired_below = min((answer.expired_below for answer in answers), default=0)
         lacking = [event for event in events if not (trails.explains(event) or event.copy_key in trails.copies)]
+        if len(answers) > len(silent):
+            lacking = [event for event in lacking if event.report is None]
         if silent and any(event.number >= expired_below for event in lacking):
             raise _unanswered(silent)
         return trails

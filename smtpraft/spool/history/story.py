@@ -10,13 +10,16 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from smtpraft.spool.commands import SummaryAcceptHeader
+from smtpraft.protocols.mail.reports import BOUNCED
+from smtpraft.spool.commands import ReportAcceptHeader
+from smtpraft.spool.history.reports import Linked, linked
 from smtpraft.spool.history.scanning import Asked
 from smtpraft.spool.history_journal import REMARKS
-from smtpraft.spool.types import NO_SUMMARY, HeaderSummary, RecipientState
+from smtpraft.spool.types import NO_SUMMARY, HeaderSummary, MailReport, RecipientState
 
 EVENTS_MAX: Final = 200  # of one story; those in the middle are left out
 EVENTS_FIRST: Final = 20
+REPORTS_MAX: Final = 100  # of one story; the later ones are left out
 NAMED_MAX: Final = 10  # recipients that one event names
 FAILURES: Final = (RecipientState.FAILED.value, RecipientState.EXPIRED.value)
 _FINAL: Final = (RecipientState.DELIVERED.value, *FAILURES, RecipientState.DELETED.value)
@@ -27,7 +30,7 @@ class Acceptance(msgspec.Struct, array_like=True, frozen=True):
 
     at_ms: int
     node: str
-    header: SummaryAcceptHeader
+    header: ReportAcceptHeader
     size_bytes: int
     cause: int
     """For a notification: the number of the message that it is about."""
@@ -56,6 +59,17 @@ class StoryEvent(msgspec.Struct, array_like=True, frozen=True, order=True):
     """The number of further recipients with this result, which `ordinals` leaves out."""
 
 
+class LateReport(msgspec.Struct, array_like=True, frozen=True):
+    """One finding of the message `number`, which is a bounce or a complaint about the story's message."""
+
+    number: int
+    place: int
+    """Its position among that message's findings."""
+    at_ms: int
+    node: str
+    report: MailReport
+
+
 class Story(msgspec.Struct, array_like=True):
     """What the history has of one message. Parts are missing if it has a gap. Fields are only ever appended."""
 
@@ -70,6 +84,25 @@ class Story(msgspec.Struct, array_like=True):
     """If set, the events, `has_failure` and `end` are those of these recipients."""
     finished: set[int] = set()
     """The asked recipients that have their final result."""
+    reports: list[LateReport] = []
+    """As they have arrived, oldest first. Read them through `linked_reports`."""
+
+    def add_report(self, late: LateReport) -> None:
+        """Add a report, in any order; call `cut` after the last."""
+        self.reports.append(late)
+        if len(self.reports) > 2 * REPORTS_MAX:
+            self.cut()
+
+    @property
+    def linked_reports(self) -> list[tuple[LateReport, Linked]]:
+        """The reports that are about this message and may be about the asked recipients, each with its meaning."""
+        found = []
+        for late in self.reports:
+            if (accepted := self.acceptance) and (link := linked(late.report, accepted.header, accepted.at_ms)):
+                ordinals = tuple(each for each in link.ordinals if self.asked is None or each in self.asked.ordinals)
+                if ordinals or not link.ordinals:
+                    found.append((late, link._replace(ordinals=ordinals)))
+        return found
 
     def add(self, event: StoryEvent, *, is_brief: bool = True) -> bool:
         """Add an event, in any order; call `cut` after the last. Return False if it is about other recipients.
@@ -93,6 +126,7 @@ class Story(msgspec.Struct, array_like=True):
 
     def cut(self) -> None:
         """Sort the events, and leave out those in the middle that exceed `EVENTS_MAX`."""
+        self.reports = sorted(set(self.reports), key=lambda late: (late.number, late.place))[:REPORTS_MAX]
         self.events = events = sorted(set(self.events))
         if (count := len(events) - EVENTS_MAX) > 0:
             self.omitted_index = min(events[EVENTS_FIRST].index, self.omitted_index or events[EVENTS_FIRST].index)
@@ -105,6 +139,7 @@ class Story(msgspec.Struct, array_like=True):
         omitted = max((self.omitted_count, self.omitted_index), (other.omitted_count, other.omitted_index))
         for event in other.events:
             self.add(event)
+        self.reports += other.reports
         self.cut()
         if omitted[0]:
             self.omitted_count, self.omitted_index = omitted
@@ -127,7 +162,9 @@ class Story(msgspec.Struct, array_like=True):
 
     @property
     def is_returned(self) -> bool:
-        """True if a recipient has failed for good. Keeping the message takes a failure back."""
+        """True if a recipient has failed for good, here or later. Keeping the message takes a failure back."""
+        if any(link.what == BOUNCED for _, link in self.linked_reports):
+            return True
         kept_count = self._count("kept")
         return self.has_failure and (not kept_count or self._count(*FAILURES) > kept_count)
 

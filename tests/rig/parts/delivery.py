@@ -50,7 +50,7 @@ def new_delivery(
 ) -> Delivery:
     """Return a delivery with these fields of `DeliveryServices`. The others are those of a node without a cluster."""
     defaults = {
-        **dict.fromkeys(("peers", "flush", "signer", "copies", "network", "on_failure")),
+        **dict.fromkeys(("peers", "flush", "signer", "return_paths", "copies", "network", "on_failure")),
         "lease_s": DEFAULT_LEASE_S,
         "grace_left_s": lambda lifetime_s: 0.0,
         "routes": routes_of(settings, data_dir, local_domains),

@@ -1,0 +1,137 @@
+"""A report is an event of the message that its return path names, and only for that message's recipients."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from smtpraft.admin.tracing.steps import story_steps
+from smtpraft.protocols.mail.reports import read_report
+from smtpraft.spool import commands
+from smtpraft.spool.history.reports import failed_address
+from smtpraft.spool.types import (
+    Envelope,
+    HeaderSummary,
+    MailReport,
+    MessageId,
+    Provenance,
+    ReportedMessage,
+    id_of_number,
+    index_of,
+    number_of,
+)
+from tests.rig.reports import AUTOMATIC_REPLY, bounce, complaint, group
+
+from .cluster import Cluster, Member
+
+ANN, BOB, CAY, ARCHIVE = "ann@example.org", "bob@far.example", "cay@far.example", "archive@secret.example"
+
+
+def delivered(cluster: Cluster, *recipients: str) -> tuple[MessageId, ReportedMessage]:
+    copies = tuple(at for at, each in enumerate(recipients) if each == ARCHIVE)
+    message = cluster.accept(*recipients, auth=ANN, provenance=Provenance((), copies), summary=HeaderSummary(key="k"))
+    original = ReportedMessage(number_of(message), cluster.journal.stamp // 1000, ANN)
+    for ordinal in range(len(recipients)):
+        cluster.report(message, "delivered", ordinal=ordinal)
+    return message, original
+
+
+def reports_in(text: bytes, original: ReportedMessage) -> tuple[MailReport, ...]:
+    return tuple(MailReport(original, *finding) for finding in read_report([text]).findings)
+
+
+def come_back(cluster: Cluster, original: ReportedMessage, text: bytes) -> MessageId:
+    return cluster.accept(ANN, sender="", reports=reports_in(text, original))
+
+
+async def feed_after(member: Member, report: MessageId) -> list[tuple[object, ...]]:
+    page = await member.feed.read(index_of(report) - 1)
+    assert not page.has_gap
+    return [
+        (id_of_number(each.number), each.result.what, each.envelope.recipients, each.envelope.hidden, each.result.reply)
+        for each in page.events
+    ]
+
+
+@pytest.mark.parametrize(
+    ("recipients", "text", "what", "named", "reply"),
+    [
+        ((BOB, CAY), bounce(group(CAY.upper(), reply="No")), "bounced", [CAY], "No"),
+        ((BOB, CAY), bounce(group("home@else.example", original=CAY)), "bounced", [CAY], ""),
+        ((BOB,), bounce(group("home@else.example")), "bounced", [BOB], ""),
+        ((BOB, CAY), bounce(group("victim@else.example", reply="No")), "unclear", [], ""),
+        ((BOB, ARCHIVE), bounce(group(ARCHIVE, reply="No")), "bounced", [ARCHIVE], "No"),
+        ((BOB, ARCHIVE), bounce(group("vault@secret.example", reply="No vault@")), "unclear", [], ""),
+        ((BOB,), AUTOMATIC_REPLY, "unclear", [BOB], ""),
+        ((BOB, ARCHIVE), complaint("", "redacted"), "complained", [BOB], ""),
+        ((BOB, CAY), complaint(""), "complained", [], ""),
+    ],
+)
+async def test_a_report_counts_only_for_recipients_of_its_original(
+    cluster: Cluster, recipients: tuple[str, ...], text: bytes, what: str, named: list[str], reply: str
+) -> None:
+    message, original = delivered(cluster, *recipients)
+    report = come_back(cluster, original, text)
+    for member in (cluster.a, cluster.b):
+        assert await feed_after(member, report) == [(message, what, named, [ARCHIVE] * (ARCHIVE in named), reply)]
+        story = await member.search.story(original.number)
+        last = story_steps(story, None)[-1]
+        assert (last.what, last.recipients) == (what, named)
+        assert last.text.endswith(f"the report is {report}")
+        assert story.end == ("returned" if what == "bounced" else "delivered")
+
+
+async def test_a_search_finds_the_message_as_returned_for_the_bounced_recipient_only(cluster: Cluster) -> None:
+    message, original = delivered(cluster, BOB, CAY)
+    for _ in range(70):  # the index has one term for 64 entries
+        cluster.accept("other@example.net")
+    await cluster.a.find()  # the report goes into another block
+    come_back(cluster, original, bounce(group(CAY)))
+    assert await cluster.a.find(state="returned") == await cluster.a.find(state="returned", recipient=CAY) == [message]
+    assert await cluster.a.find(state="delivered", recipient=BOB) == [message]
+
+
+async def test_a_node_without_the_original_gives_the_same_event(cluster: Cluster) -> None:
+    cluster.b.stop()
+    message, original = delivered(cluster, BOB)
+    cluster.b.start()
+    report = come_back(cluster, original, bounce(group(BOB)))
+    assert await feed_after(cluster.b, report) == [(message, "bounced", [BOB], [], "")]
+    assert (await cluster.b.search.story(original.number)).end == "returned"
+    assert original.number in (await cluster.b.feed.acceptances([original.number])).accepted_ms
+
+
+async def test_a_report_from_before_a_restore_is_no_event_and_no_gap(cluster: Cluster) -> None:
+    """Its number now stands for another message, for another kind of entry, or for none yet."""
+    _, original = delivered(cluster, BOB)
+    others = [
+        replace(original, accepted_s=original.accepted_s - 2),
+        replace(original, sender="blog@example.org"),
+        replace(original, number=original.number + 4096),
+        replace(original, number=1 << 50),
+    ]
+    first, *_ = [come_back(cluster, other, bounce(group(BOB))) for other in others]
+    assert await feed_after(cluster.a, first) == []
+    assert (await cluster.a.search.story(original.number)).linked_reports == []
+    assert await cluster.a.find(state="returned") == []
+
+
+@pytest.mark.parametrize(
+    ("recipients", "text", "address"),
+    [
+        ((BOB,), bounce(group(BOB.upper())), BOB),
+        ((BOB, ARCHIVE), bounce(group(BOB)), BOB),
+        ((BOB, ARCHIVE), bounce(group(ARCHIVE)), ""),
+        ((BOB, CAY), bounce(group(BOB)), ""),
+        ((BOB,), bounce(group(CAY)), ""),
+        ((BOB,), bounce(group("member@far.example", original=BOB)), ""),
+        ((BOB,), complaint("", BOB), ""),
+    ],
+)
+def test_only_the_one_recipient_as_final_recipient_may_be_suppressed(
+    recipients: tuple[str, ...], text: bytes, address: str
+) -> None:
+    provenance = Provenance((), (1,) * (ARCHIVE in recipients))
+    header = commands.accept_header(Envelope(ANN, recipients, provenance=provenance))
+    [report] = reports_in(text, ReportedMessage(4096, 0, ANN))
+    assert failed_address(report, header) == address
