@@ -98,6 +98,8 @@ class MailDomain:
     """Like `keys`, for those that begin to sign once they are published."""
     only_sends: bool = False
     """True if it has a key, and is not local: its mailboxes, and perhaps further senders, are elsewhere."""
+    only_bounces: bool = False
+    """True if it is only a route's `return_path`. It is in no `From:`, so it needs neither DKIM nor DMARC."""
 
 
 @dataclass(slots=True)
@@ -211,7 +213,8 @@ class RecordChecker:
         records += [self._dkim(name, text, *_SIGNING_KEY) for name, text in wanted.keys.items()]
         wording = _NEXT_KEY if wanted.keys else _FIRST_KEY
         records += [self._dkim(name, text, *wording) for name, text in wanted.next_keys.items()]
-        return [*exchangers, *await asyncio.gather(*records, self._dmarc(wanted.name))]
+        records += [] if wanted.only_bounces else [self._dmarc(wanted.name)]
+        return [*exchangers, *await asyncio.gather(*records)]
 
     async def check_helo_spf(self, host: MailHost) -> DnsRecord:
         """Check the SPF record of a node's own host name, which receivers use for mail with a null reverse-path."""

@@ -108,8 +108,8 @@ async def survey(
         wanted,
         needed.addresses,
         unsigned=[domain.name for domain in wanted if domain.sends_mail and _lacks_key(domain, signed)],
-        lacks_domain=sends_mail(config) and not wanted and not signed,
-        is_closed=not _is_open(config) and any(map(is_public_hostname, config.smtp.local_domains)),
+        lacks_domain=sends_mail(config) and all(domain.only_bounces for domain in wanted) and not signed,
+        is_closed=not _is_open(config) and any(map(is_public_hostname, config.smtp_in_effect.local_domains)),
         key_command=key_command,
     )
 
@@ -124,9 +124,9 @@ def no_domain_advice(key_command: str) -> str:
 
 
 def _lacks_key(domain: MailDomain, signed: Container[str]) -> bool:
-    """True if `domain` has no next key, and neither it nor a parent is among `signed`."""
+    """True if `domain` needs a key, has no next key, and neither it nor a parent is among `signed`."""
     parents = (domain.name.split(".", count)[-1] for count in range(domain.name.count(".") + 1))
-    return not domain.next_keys and not any(parent in signed for parent in parents)
+    return not (domain.only_bounces or domain.next_keys) and not any(parent in signed for parent in parents)
 
 
 def _by_domain(keys: Mapping[str, str]) -> dict[str, dict[str, str]]:
@@ -159,8 +159,9 @@ def wanted_domains(
     config: Config, keys: Mapping[str, str], only: str | None, next_keys: Mapping[str, str] | None = None
 ) -> Iterator[MailDomain]:
     """Yield the domains that need records, or just the domain `only`."""
-    local = dict.fromkeys(map(canonical_domain, config.smtp.local_domains))
+    local = dict.fromkeys(map(canonical_domain, config.smtp_in_effect.local_domains))
     signed, rotated = _by_domain(keys), _by_domain(next_keys or {})
+    only_bounces = set(config.bounce_domains).difference(map(canonical_domain, config.smtp.local_domains), signed)
     named = canonical_domain(only.removesuffix(".")) if only else ""
     if named and not is_public_hostname(named):
         raise CommandError(Exit.USAGE, f"{only} is not a public domain name such as example.org")
@@ -175,7 +176,8 @@ def wanted_domains(
                 keys=signed.get(domain, {}),
                 next_keys=rotated.get(domain, {}),
                 only_sends=domain not in local and (domain in signed or domain in rotated),
-                is_forwarded=route is not None and route.transport is RouteKind.SMTP,
+                is_forwarded=route is not None and route.transport is RouteKind.SMTP and domain not in only_bounces,
+                only_bounces=domain in only_bounces,
             )
 
 
@@ -206,7 +208,7 @@ def _hints(
             "the configuration names no domain and has no route to `mx:`, so there is no record to check. That is "
             "right for a cluster that passes all mail to a relay. To check a domain, name it: `smtpraft dns DOMAIN`"
         )
-    if config.smtp.local_domains and not _is_open(config):
+    if config.smtp_in_effect.local_domains and not _is_open(config):
         yield "smtp.listen has only loopback addresses: the node cannot receive outside mail, so no MX record is listed"
     if wanted and not sends_mail(config):
         yield (

@@ -7,8 +7,8 @@ a relay                        is offered mail for a domain that its route cover
                                the route `*` takes that too.
 
 A store is asked for up to 100 addresses by LMTP, or 8 by SMTP. At a relay, the recipient is the postmaster of `--to`,
-of the route's domain or of example.com. The sender is the route's `send_as`, `sender` or `user`, or else the first
-domain's postmaster.
+of the route's domain or of example.com. The sender is the route's `send_as`, the postmaster of its `return_path`, its
+`sender` or `user`, or else the first domain's postmaster.
 """
 
 from __future__ import annotations
@@ -110,13 +110,16 @@ def envelopes(
     named = to if "@" in to or not to else f"postmaster@{to.removesuffix('.')}"
     for route in config.delivery.routes:
         sender = _sender(config, route)
+        leaves_as = (
+            f"postmaster@{canonical_domain(route.return_path)}" if route.return_path else route.send_as or sender
+        )
         others = [each for each in (named, *_covered(route)) if each and canonical_domain(split(each)[1]) not in local]
         for address in others[: 1 + (named in others)]:
             destination = routes.find(address, sender if route.sender else None)
             if destination is None or (tried := found.get(destination)) is None:
                 continue
             if destination.transport is RouteKind.SMTP and named not in tried:
-                tried.setdefault(address, TrialEnvelope(address, Purpose.RELAYED, route.send_as or sender))
+                tried.setdefault(address, TrialEnvelope(address, Purpose.RELAYED, leaves_as))
             elif not tried:
                 tried[address] = TrialEnvelope(address, Purpose.ROLE)
             if destination in inbound and not route.sender:

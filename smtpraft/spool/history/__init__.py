@@ -2,6 +2,7 @@
 
     archive    files of blocks with an index, bounded by age and bytes
     scanning   what both archives share: blocks, terms, and the scan for a query
+    reports    compares a late bounce or a complaint with its original
     story      what became of a message, or of some of its recipients
     accepted   the queue's journal in an archive, and the stories in it
     outcomes   the results of deliveries in that archive, in the log's order
