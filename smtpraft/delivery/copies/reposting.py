@@ -24,7 +24,7 @@ from smtpraft.delivery.copies.files import CopyDamage, MailboxCopy, ProgramDeliv
 from smtpraft.delivery.copies.keeper import CopiesExtent
 from smtpraft.delivery.http.connection import HttpConnection
 from smtpraft.delivery.routes import Destination, Routes
-from smtpraft.delivery.smtp.connection import Connection
+from smtpraft.delivery.smtp.connection import OutgoingConnection
 from smtpraft.runtime.disk_thread import DiskThread
 
 EXAMPLES_MAX: Final = 10
@@ -68,7 +68,7 @@ class RepostTally(msgspec.Struct):
 class Reposting:
     """One run over a node's copies."""
 
-    def __init__(self, choice: RepostChoice, connect: Callable[[], Awaitable[Connection]]) -> None:
+    def __init__(self, choice: RepostChoice, connect: Callable[[], Awaitable[OutgoingConnection]]) -> None:
         """`connect` opens a connection to the program, or raises DestinationFailed."""
         self._choice = choice
         self._connect = connect

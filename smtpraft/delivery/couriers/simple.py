@@ -19,7 +19,7 @@ from smtpraft.delivery.schedule.destination import SMALL_BYTES
 from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.sendas import Rewritten
-from smtpraft.delivery.smtp.transaction import RECIPIENTS_PER_TRANSACTION, Transaction, dsn_for
+from smtpraft.delivery.smtp.transaction import RECIPIENTS_PER_TRANSACTION, SmtpTransaction, dsn_for
 
 COPIES_BYTES_MAX: Final = 16 * 1024 * 1024
 """A connection holds the whole text of a simple message. On `mx:` routes, all couriers share this many bytes for that.
@@ -35,7 +35,7 @@ class SimpleAttempt(msgspec.Struct):
     """The message as it is in the queue."""
     rewritten: Rewritten | None
     """The message as `send_as` has rewritten it. The whole attempt uses this form, even if routes or keys change."""
-    transaction: Transaction
+    transaction: SmtpTransaction
     is_reused: bool
     """True if the connection has carried another message."""
     answers: Sequence[RecipientResult] = ()

@@ -20,7 +20,7 @@ from smtpraft.delivery.pieces import pieces_in
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.sendas import SenderRewriter, with_author_if_quick
 from smtpraft.delivery.smtp.session import Extensions
-from smtpraft.delivery.smtp.transaction import DotStuffer, Transaction
+from smtpraft.delivery.smtp.transaction import DotStuffer, SmtpTransaction
 from smtpraft.runtime.sandbox import InProcess
 from smtpraft.spool.types import MessageInfo
 
@@ -41,7 +41,7 @@ def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:  
     for sender in {info.sender, (info.forwarded or info).sender}:
         mail = OutgoingMail(info.id, sender, recipients, text, bool, bool, info.dsn)
         for extensions in _SERVERS:
-            Transaction(mail, form, extensions, _HOST)
+            SmtpTransaction(mail, form, extensions, _HOST)
     for address in recipients:
         with contextlib.suppress(addresses.BadAddress):
             addresses.mailbox_pieces(address, _HOST)

@@ -29,7 +29,7 @@ _TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)  # a Python
 _new_tuple: Final = tuple.__new__  # makes a named tuple without its `__new__`, which is Python code
 
 
-class Parser:
+class ServerParser:
     """Turns the bytes of one protocol into replies."""
 
     closing_code = 0
@@ -54,7 +54,7 @@ class Parser:
 class ServerChannel(asyncio.Protocol):
     """The state of one connection, and the methods of its `asyncio.Protocol`."""
 
-    def __init__(self, parser: Parser) -> None:
+    def __init__(self, parser: ServerParser) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         """The transport to write to: the socket's, or the TLS layer on it."""
@@ -254,7 +254,7 @@ class MalformedReply(ValueError):
     """The server sent something that is not a valid reply, or is too long."""
 
 
-class ReplyParser(Parser):
+class ReplyParser(ServerParser):
     """An incremental parser of replies: 3DIGIT "-" text CRLF … 3DIGIT " " text CRLF (RFC 5321 §4.2).
 
     A line without a code does not end the session, as in Postfix. Inside a reply it is part of the text, and between

@@ -1,4 +1,4 @@
-"""The SMTP and LMTP client: runs each `Transaction` over a session, in the node or in a worker.
+"""The SMTP and LMTP client: runs each `SmtpTransaction` over a session, in the node or in a worker.
 
     ◀ 250 Ok (message 1)   250   250   354
     ▶ text of message 2   .   MAIL   RCPT   DATA (message 3)       one write and one round trip per message
@@ -41,8 +41,8 @@ from smtpraft.delivery.smtp.transaction import (
     RECIPIENTS_PER_TRANSACTION,
     TEXT,
     DotStuffer,
-    Step,
-    Transaction,
+    NextStep,
+    SmtpTransaction,
 )
 from smtpraft.delivery.tls.failure import UNSUPPORTED_STATUS
 
@@ -61,14 +61,14 @@ _ASKS_FOR_TLS: Final = re.compile(r"\b(?:STARTTLS|TLS|SSL\b|(?:un)?encrypt)|^[45
 class Followers(Protocol):
     """Supplies the transactions that follow on one connection."""
 
-    def take_follower(self) -> Transaction | None:
+    def take_follower(self) -> SmtpTransaction | None:
         """Return the next transaction, which satisfies `may_follow`, or None. It must be the next one that is run."""
 
-    def give_back(self, follower: Transaction) -> None:
+    def give_back(self, follower: SmtpTransaction) -> None:
         """Take back a follower that will not be run. None of its text was sent."""
 
 
-def may_follow(transaction: Transaction) -> bool:
+def may_follow(transaction: SmtpTransaction) -> bool:
     """True if `transaction` may be a follower."""
     return 0 < sum(map(len, transaction.commands)) <= FOLLOWER_BYTES_MAX
 
@@ -90,10 +90,10 @@ class SmtpConnection(OutgoingSession):
         """True if the server allows an envelope behind a final dot, and has shown no stray line."""
         return self.extensions.pipelining and not self._parser.stray
 
-    def transaction(self, mail: OutgoingMail, form: Form) -> Transaction:
+    def transaction(self, mail: OutgoingMail, form: Form) -> SmtpTransaction:
         """Return the transaction that sends `form` to this server, for `run`."""
         assert 0 < len(mail.recipients) <= RECIPIENTS_PER_TRANSACTION
-        return Transaction(mail, form, self.extensions, self.peer, self.lmtp)
+        return SmtpTransaction(mail, form, self.extensions, self.peer, self.lmtp)
 
     async def send(self, mail: OutgoingMail) -> list[RecipientResult]:
         """Like `run`, with the form of `mail.text` that suits the server.
@@ -134,7 +134,7 @@ class SmtpConnection(OutgoingSession):
             return [answer] * (1 + others)
         return [answer, *[again] * others]
 
-    async def run(self, transaction: Transaction, followers: Followers | None = None) -> list[RecipientResult]:
+    async def run(self, transaction: SmtpTransaction, followers: Followers | None = None) -> list[RecipientResult]:
         """Run one transaction, and return the answers for its recipients, in order.
 
         Failures of the server, such as a lost connection, are returned as answers. Check `usable` afterwards.
@@ -157,9 +157,9 @@ class SmtpConnection(OutgoingSession):
                 step = transaction.read_envelope(replies, self._why, self.replies, self.messages > 1)
                 if step is TEXT:
                     await self._send_text(transaction, followers)
-                elif step is Step.LONE_DOT:
+                elif step is NextStep.LONE_DOT:
                     await self._command(FINAL_DOT, self.timeouts.dot_s)
-                elif step is Step.ABORT:
+                elif step is NextStep.ABORT:
                     self.abort()
         except BaseException:
             self.abort()
@@ -170,7 +170,7 @@ class SmtpConnection(OutgoingSession):
             answers = [as_deferral(answer) if _wants_extension(answer) else answer for answer in answers]
         return answers if self._failed_tls is None else [self._unless_for_tls(answer) for answer in answers]
 
-    async def _send_envelope(self, transaction: Transaction) -> list[Reply]:
+    async def _send_envelope(self, transaction: SmtpTransaction) -> list[Reply]:
         """Send the transaction's commands, and return the replies that come."""
         check_permission(transaction.mail)
         resets, self.in_transaction = self.in_transaction, True
@@ -191,7 +191,7 @@ class SmtpConnection(OutgoingSession):
             replies.append(reply)
         return replies
 
-    async def _send_text(self, transaction: Transaction, followers: Followers | None) -> None:
+    async def _send_text(self, transaction: SmtpTransaction, followers: Followers | None) -> None:
         """Send the text and its final dot, with a follower's envelope if there is one, and read the results."""
         mail, stuffer = transaction.mail, DotStuffer()
         check_permission(mail)
@@ -226,7 +226,7 @@ class SmtpConnection(OutgoingSession):
             self.abort()
         self.in_transaction, self.awaits_results = self.has_follower, False
 
-    def _give_up(self, follower: Transaction, followers: Followers) -> None:
+    def _give_up(self, follower: SmtpTransaction, followers: Followers) -> None:
         """Give back a follower that has waited for `PATIENCE_S`, and go on waiting for the reply to the dot."""
         self.is_spent = True  # the server has the follower's envelope, but no text will come
         self.has_follower = False
@@ -238,7 +238,7 @@ class SmtpConnection(OutgoingSession):
         """Probe recipients with MAIL and RCPT, without sending a message."""
         self.messages += 1
         mail = OutgoingMail("", sender, recipients, NO_TEXT, lambda: True, lambda: True)
-        transaction = Transaction(mail, NO_TEXT.unconverted, self.extensions, self.peer)
+        transaction = SmtpTransaction(mail, NO_TEXT.unconverted, self.extensions, self.peer)
         if asked := transaction.commands[:-1]:
             first = int(self.in_transaction)
             commands = [*[_RSET] * first, *asked, _RSET]

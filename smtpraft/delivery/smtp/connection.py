@@ -38,7 +38,7 @@ from smtpraft.delivery.attempt import (
 from smtpraft.delivery.content.text import PIECE_BYTES, Form
 from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.pieces import pieces_of
-from smtpraft.delivery.smtp.channel import Parser, ServerChannel
+from smtpraft.delivery.smtp.channel import ServerChannel, ServerParser
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.sites import SiteSlots
 from smtpraft.delivery.smtp.source import SourceAddresses
@@ -57,10 +57,10 @@ CONTACT_POLL_S: Final = 0.02
 FULL_POLL_S: Final = 0.01  # the dot bypasses the transport, so there is no callback when the socket has room
 
 
-class Connection(ServerChannel):
+class OutgoingConnection(ServerChannel):
     """One connection, for one coroutine at a time. End it with `quit` or `abort`."""
 
-    def __init__(self, server: Server, timeouts: Timeouts, parser: Parser) -> None:
+    def __init__(self, server: Server, timeouts: Timeouts, parser: ServerParser) -> None:
         super().__init__(parser)
         self._has_offered_session = False
         self.security = PLAIN_TEXT

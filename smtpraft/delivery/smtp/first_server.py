@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.attempt import TEXT_CHARS_MAX, DeliveryStatus, DestinationFailed, FailureScope, RecipientResult
-from smtpraft.delivery.smtp.connection import Connection, Server
+from smtpraft.delivery.smtp.connection import OutgoingConnection, Server
 from smtpraft.delivery.smtp.source import BIND
 from smtpraft.delivery.tls.requirements import IF_OFFERED, TlsRequirements
 
@@ -61,17 +61,17 @@ class Failures:
 
 async def first_session(
     candidates: AsyncIterator[Candidate],
-    open_one: Callable[[Candidate], Coroutine[None, None, Connection]],
+    open_one: Callable[[Candidate], Coroutine[None, None, OutgoingConnection]],
     failures: Failures,
     destination: object,
     silence_s: float | None = None,
-) -> tuple[Connection, Candidate]:
+) -> tuple[OutgoingConnection, Candidate]:
     """Return a session with the first candidate that works, and that candidate. `silence_s` overrides `SILENCE_S`.
 
     Raises:
         DestinationFailed: all candidates failed.
     """
-    trying: dict[asyncio.Task[Connection], Candidate] = {}
+    trying: dict[asyncio.Task[OutgoingConnection], Candidate] = {}
     refusals: list[RecipientResult] = []
     there_is_more = True
     try:
@@ -109,7 +109,7 @@ async def first_session(
         for task in trying:
             task.cancel()
         for result in await asyncio.gather(*trying, return_exceptions=True) if trying else ():
-            if isinstance(result, Connection):
+            if isinstance(result, OutgoingConnection):
                 result.quit()
 
 

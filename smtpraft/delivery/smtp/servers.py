@@ -28,7 +28,7 @@ from smtpraft.delivery.credentials import Login
 from smtpraft.delivery.host_lookup import look_up
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.connection import Connection, Server, Timeouts, reason
+from smtpraft.delivery.smtp.connection import OutgoingConnection, Server, Timeouts, reason
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.smtp.watchdog import LMTP_PERIOD_S, SMTP_PERIOD_S, Watchdog
@@ -54,7 +54,7 @@ class OpenSession(Protocol):
         login: Login | None = None,
         source: SourceAddresses,
         route_mark: str = "",
-    ) -> Coroutine[None, None, Connection]: ...
+    ) -> Coroutine[None, None, OutgoingConnection]: ...
 
 
 class ServerSet(Protocol):
@@ -62,7 +62,7 @@ class ServerSet(Protocol):
 
     async def connect(
         self, *, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server] = ()
-    ) -> Connection:
+    ) -> OutgoingConnection:
         """Open a session with the first available server. Those in `avoided` are used only if there is no other.
 
         Raises:
@@ -112,12 +112,12 @@ class ServerList:
 
     async def connect(
         self, *, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server] = ()
-    ) -> Connection:
+    ) -> OutgoingConnection:
         """As `ServerSet.connect`."""
         connection, host = await self._connect(hostname, timeouts, tls, avoided)
         server = connection.server
 
-        async def connect_other() -> Connection:
+        async def connect_other() -> OutgoingConnection:
             return (await self._connect(hostname, timeouts, tls, {server}))[0]
 
         watchdog = self._watchdogs.get(server)
@@ -133,8 +133,8 @@ class ServerList:
 
     async def _connect(
         self, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server]
-    ) -> tuple[Connection, Servers]:
-        def open_one(candidate: Candidate) -> Coroutine[None, None, Connection]:
+    ) -> tuple[OutgoingConnection, Servers]:
+        def open_one(candidate: Candidate) -> Coroutine[None, None, OutgoingConnection]:
             return self._hosts[candidate].connect(hostname=hostname, timeouts=timeouts, tls=tls, avoided=avoided)
 
         candidates = [each for each, host in self._hosts.items() if host.has_other(avoided)] or list(self._hosts)
@@ -161,7 +161,7 @@ class ServerList:
                     self._failures.add(candidate.server)
 
 
-def retire(reference: weakref.ref[Connection]) -> None:
+def retire(reference: weakref.ref[OutgoingConnection]) -> None:
     """Let a session, if it still exists, begin no further transaction."""
     if (connection := reference()) is not None:
         connection.is_spent = True
@@ -192,11 +192,11 @@ class Servers:
 
     async def connect(
         self, *, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server] = ()
-    ) -> Connection:
+    ) -> OutgoingConnection:
         """As `ServerSet.connect`."""
         self.known = await self._looked_up(timeouts.connect_s)
 
-        def open_one(candidate: Candidate) -> Coroutine[None, None, Connection]:
+        def open_one(candidate: Candidate) -> Coroutine[None, None, OutgoingConnection]:
             return self.open(candidate.server, hostname, timeouts, tls)
 
         servers = [server for server in self.known if server not in avoided] or self.known
@@ -206,7 +206,7 @@ class Servers:
         connection, _ = await first_session(in_turn, open_one, self._failures, self._destination, self._silence_s)
         return connection
 
-    async def open(self, server: Server, hostname: str, timeouts: Timeouts, tls: TlsClient) -> Connection:
+    async def open(self, server: Server, hostname: str, timeouts: Timeouts, tls: TlsClient) -> OutgoingConnection:
         """Open a session with one of the host's addresses. Raises DestinationFailed."""
         return await self._open_session(
             server,

@@ -21,7 +21,7 @@ from msgspec import Struct, msgpack
 from smtpraft.config import ConfigError
 from smtpraft.delivery.attempt import TEXT_CHARS_MAX, DestinationFailed, FailureScope, RecipientResult, deferred
 from smtpraft.delivery.credentials import Login, OAuthClient
-from smtpraft.delivery.smtp.connection import Connection, Server
+from smtpraft.delivery.smtp.connection import OutgoingConnection, Server
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.servers import OpenSession, retire
 from smtpraft.delivery.smtp.token_endpoint import TIMEOUT_S, NoToken, request_token
@@ -89,7 +89,7 @@ class AccessTokens:
 
     async def _open(
         self, open_session: OpenSession, server: Server, *, login: Login | None = None, **options: Any
-    ) -> Connection:
+    ) -> OutgoingConnection:
         if login is None or login.oauth is None:
             return await open_session(server, login=login, **options)
         account = self._accounts.setdefault(login, _Account())

@@ -1,7 +1,7 @@
 """One SMTP or LMTP transaction: its commands, their order, and what each reply means for each recipient. No I/O.
 
     MAIL RCPT... DATA  ──▶          `commands`; at once with PIPELINING (RFC 2920), else by `next_command`
-                       ◀──          `read_envelope`, which returns the next `Step`
+                       ◀──          `read_envelope`, which returns the next `NextStep`
     text, dots stuffed ──▶          `DotStuffer`; `read_interruption` if the server does not wait for its end
     .                  ──▶
                        ◀──          `read_results`: one reply, or with LMTP one for each accepted recipient
@@ -46,7 +46,7 @@ _TOO_MANY: Final = {452: ("4.0.0", "4.5.3"), 552: ("5.0.0", "5.5.3")}
 _PLAIN_ADDRESS: Final = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`{|}~@-]+")
 
 
-class Step(enum.Enum):
+class NextStep(enum.Enum):
     """What follows the replies to the envelope."""
 
     TEXT = enum.auto()
@@ -57,10 +57,10 @@ class Step(enum.Enum):
     """The connection must be dropped: the server may take further commands for text, or deliver an empty message."""
 
 
-TEXT: Final = Step.TEXT  # a look-up in an enum is slow
+TEXT: Final = NextStep.TEXT  # a look-up in an enum is slow
 
 
-class Transaction:
+class SmtpTransaction:
     """The commands for one message, and the answer for each of its recipients.
 
     `commands` is empty if all recipients fail before anything is sent. A recipient that the server has accepted has no
@@ -132,18 +132,18 @@ class Transaction:
 
     # --- The replies to the envelope
 
-    def read_envelope(self, replies: Sequence[Reply], why: str, unread: Iterable[Reply], is_reused: bool) -> Step:
+    def read_envelope(self, replies: Sequence[Reply], why: str, unread: Iterable[Reply], is_reused: bool) -> NextStep:
         """Record the replies to `commands`, in order. `is_reused`: the connection has carried another message."""
         count = len(self.commands)
         self.read_addresses(replies[: count - 1], why)
         if len(replies) < count:
             self.settle(gone(f"{self._peer}: {why} while waiting for the answer to DATA", DATA))
-            return Step.NOTHING
+            return NextStep.NOTHING
         if not replies[-1].is_intermediate:
             return self._settle_without_text(replies[-1], unread, is_reused)
         if None in self._answers:
             return TEXT
-        return Step.LONE_DOT if all(reply.code >= 400 for reply in replies[1:-1]) else Step.ABORT
+        return NextStep.LONE_DOT if all(reply.code >= 400 for reply in replies[1:-1]) else NextStep.ABORT
 
     def read_addresses(self, replies: Sequence[Reply], why: str) -> None:
         """Record the replies to MAIL and to each RCPT."""
@@ -161,7 +161,7 @@ class Transaction:
         if len(replies) <= len(self._asked):
             self.settle(gone(f"{why} while waiting for the answer to {RCPT}", RCPT))
 
-    def _settle_without_text(self, data: Reply, unread: Iterable[Reply], is_reused: bool) -> Step:
+    def _settle_without_text(self, data: Reply, unread: Iterable[Reply], is_reused: bool) -> NextStep:
         """Record the answers of a transaction whose DATA got `data` in place of 354.
 
         After a stray reply, each command is matched with the reply to the previous command. Only a 354 in reply to DATA
@@ -177,13 +177,13 @@ class Transaction:
         if is_reused and (is_out_of_step or may_be_for_another):
             self._withdraw_refusals(keeps_first=False)
             self.settle(unexpected._replace(scope=FailureScope.SESSION))  # so a new connection asks again at once
-            return Step.ABORT
+            return NextStep.ABORT
         if is_out_of_step:
             self._withdraw_refusals(keeps_first=True)  # or a server that adds a 250 to each refusal would never be done
             self.settle(unexpected)
-            return Step.ABORT
+            return NextStep.ABORT
         self.settle(answer)
-        return Step.NOTHING
+        return NextStep.NOTHING
 
     def _withdraw_refusals(self, *, keeps_first: bool) -> None:
         """Forget the refusals of `read_addresses`, so that `settle` answers for those recipients too."""

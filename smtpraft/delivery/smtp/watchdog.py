@@ -18,7 +18,7 @@ from typing import Final
 from weakref import WeakSet
 
 from smtpraft.delivery.attempt import DestinationFailed
-from smtpraft.delivery.smtp.connection import Connection
+from smtpraft.delivery.smtp.connection import OutgoingConnection
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 LMTP_PERIOD_S: Final = 7.5
 SMTP_PERIOD_S: Final = 30.0  # a relay may delay its greeting, and scan a message before it replies
 
-Connect = Callable[[], Awaitable[Connection]]
+Connect = Callable[[], Awaitable[OutgoingConnection]]
 
 
 class Watchdog:
@@ -40,13 +40,13 @@ class Watchdog:
         self._connect = connect
         self._connect_other = connect_other
         self._on_frozen = on_frozen
-        self._sessions: WeakSet[Connection] = WeakSet()
+        self._sessions: WeakSet[OutgoingConnection] = WeakSet()
         self._opened = 0
         self._is_watching = False
         self._tasks = Tasks(log, vital=False)
         self._probe: asyncio.Task[None] | None = None
 
-    def add(self, session: Connection) -> None:
+    def add(self, session: OutgoingConnection) -> None:
         """Watch a new session until it ends."""
         self._sessions.add(session)
         self._opened += 1

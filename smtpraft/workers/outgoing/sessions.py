@@ -23,7 +23,7 @@ from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.smtp.client import Followers, SmtpConnection
 from smtpraft.delivery.smtp.connection import Server, Timeouts
-from smtpraft.delivery.smtp.transaction import Transaction
+from smtpraft.delivery.smtp.transaction import SmtpTransaction
 from smtpraft.spool.types import Recipient
 from smtpraft.workers.outgoing import calls
 from smtpraft.workers.outgoing.links import Event, OutgoingLink, WorkerLost, value_of
@@ -49,7 +49,7 @@ class RemoteConnection(SmtpConnection):
         self.link = link
         self.number = link.calls.new_number()
         self._permits = permits
-        self._tickets: dict[Transaction, int] = {}
+        self._tickets: dict[SmtpTransaction, int] = {}
         """The transactions that the worker has been given, in order."""
         self._events: deque[calls.Wanted | calls.Sent | calls.Returned] = deque()
         self._has_events = asyncio.Event()
@@ -71,7 +71,7 @@ class RemoteConnection(SmtpConnection):
         self._is_usable, self._takes_followers = state.usable, state.takes_followers
         self.has_follower, self.messages = state.has_follower, state.messages
 
-    async def run(self, transaction: Transaction, followers: Followers | None = None) -> list[RecipientResult]:
+    async def run(self, transaction: SmtpTransaction, followers: Followers | None = None) -> list[RecipientResult]:
         """As `SmtpConnection.run`. Also raises WorkerLost."""
         began = self._loop.time()
         self.in_transaction = True
@@ -97,7 +97,7 @@ class RemoteConnection(SmtpConnection):
             value_of(sent.error)
         return sent.answers
 
-    def _give(self, transaction: Transaction) -> None:
+    def _give(self, transaction: SmtpTransaction) -> None:
         mail, form = transaction.mail, transaction.form
         ticket = self._tickets[transaction] = self._permits.issue(mail.id, valid=mail.may_send())
         self.messages += not transaction.has_begun
@@ -118,11 +118,11 @@ class RemoteConnection(SmtpConnection):
         )
         self.link.tell(call)
 
-    def _withdraw(self, transaction: Transaction) -> None:
+    def _withdraw(self, transaction: SmtpTransaction) -> None:
         if (ticket := self._tickets.pop(transaction, None)) is not None:
             self._permits.release(transaction.mail.id, ticket)
 
-    async def _wait_sent(self, transaction: Transaction, followers: Followers | None) -> calls.Sent:
+    async def _wait_sent(self, transaction: SmtpTransaction, followers: Followers | None) -> calls.Sent:
         """Act on the worker's events until `transaction` has ended."""
         while True:
             while not self._events:

@@ -15,7 +15,7 @@ from smtpraft.delivery.attempt import MAIL, Abandoned, OutgoingMail, RecipientRe
 from smtpraft.delivery.content.text import NO_TEXT, Form
 from smtpraft.delivery.smtp import client
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.transaction import Transaction
+from smtpraft.delivery.smtp.transaction import SmtpTransaction
 from smtpraft.workers.outgoing import calls
 from smtpraft.workers.outgoing.links import LookupFailed
 from smtpraft.workers.outgoing.permits import PermitReader
@@ -37,9 +37,9 @@ class SessionTransactions:
         self._tell = tell
         self._read_piece = read_piece
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[Transaction, int] = {}
+        self._waiting: dict[SmtpTransaction, int] = {}
         """The transactions that have not been run yet, in order, with their tickets."""
-        self._timers: dict[Transaction, asyncio.TimerHandle] = {}
+        self._timers: dict[SmtpTransaction, asyncio.TimerHandle] = {}
         """Each gives back a follower whose envelope has not been sent in time."""
         self._halts = 0
         self._is_busy = False
@@ -110,19 +110,19 @@ class SessionTransactions:
             self._drop_all()
         self._tell(calls.Sent(self._session, answers, connection.transmitted, self.facts, halts, failure))
 
-    def take_follower(self) -> Transaction | None:
+    def take_follower(self) -> SmtpTransaction | None:
         """As `Followers.take_follower`."""
         follower = next(iter(self._waiting), None)
         if follower is not None:
             self._stop_timer(follower)
         return follower
 
-    def give_back(self, follower: Transaction) -> None:
+    def give_back(self, follower: SmtpTransaction) -> None:
         """As `Followers.give_back`."""
         self._stop_timer(follower)
         self._tell(calls.Returned(self._session, self._waiting.pop(follower)))
 
-    def _stop_timer(self, transaction: Transaction) -> None:
+    def _stop_timer(self, transaction: SmtpTransaction) -> None:
         if (timer := self._timers.pop(transaction, None)) is not None:
             timer.cancel()
 

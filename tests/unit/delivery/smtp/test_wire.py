@@ -19,7 +19,7 @@ from smtpraft.delivery.smtp.channel import (
     ReplyParser,
 )
 from smtpraft.delivery.smtp.session import Extensions
-from smtpraft.delivery.smtp.transaction import DotStuffer, Transaction
+from smtpraft.delivery.smtp.transaction import DotStuffer, SmtpTransaction
 
 LINES = st.lists(st.sampled_from([b".", b"..", b"", b"text", b".x", b"a.b", b"."]), max_size=8)
 NASTY = st.lists(st.sampled_from([b"\r", b"\n", b".", b"\r\n", b"x", b"\0", b"\r\n.\r\n", b"\n.\n"]), max_size=20)
@@ -189,7 +189,7 @@ def test_a_positive_reply_gives_a_whole_answer() -> None:
 
 def commands(sender: str, recipients: list[str], extensions: Extensions) -> bytes:
     mail = OutgoingMail("", sender, recipients, MailText(()), bool, bool)
-    return b"".join(Transaction(mail, Form((), 100, False, False), extensions, "peer").commands)
+    return b"".join(SmtpTransaction(mail, Form((), 100, False, False), extensions, "peer").commands)
 
 
 @pytest.mark.parametrize("bad", ["a@b>\r\nRSET", "a@b\n", "a@b\0", "zoë@example.org"])
