@@ -23,6 +23,7 @@ from smtpraft.tools.bench.targets import check_target, rows
 ALL: Final = {
     "real": realmail.measure,
     "rules": realmail.measure_rules,
+    "suppression": realmail.measure_suppression,
     "copies": realmail.measure_copies,
     "program": realmail.measure_program,
     "model": realmail.measure_model,

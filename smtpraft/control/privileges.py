@@ -30,7 +30,7 @@ TOKEN_SETTINGS: Final = frozenset(
         "auth.default_domain",
         *("smtp.recipient_delimiter", "smtp.mx_logins", "smtp.submission_relay"),
         *("delivery.retry_s", "delivery.retry_jitter_percent", "delivery.expire_s", "delivery.delay_notice_s"),
-        *("delivery.quarantine_expire_s", "delivery.double_bounces", "delivery.limits"),
+        *("delivery.quarantine_expire_s", "delivery.double_bounces", "delivery.limits", "delivery.suppress_s"),
         *("delivery.connections_per_route", "delivery.messages_per_connection"),
         *("delivery.connect_timeout_s", "delivery.command_timeout_s", "delivery.idle_timeout_s"),
         "delivery.tls",  # a route with a login requires TLS whatever this says

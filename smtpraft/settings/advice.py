@@ -17,6 +17,7 @@ from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse
 from smtpraft.config import Config, configured_filters, parse_listener
 from smtpraft.delivery.routes import SMTPS_PORT, Destination, RouteKind, Routes
 from smtpraft.policy.rules.flaws import rule_flaws
+from smtpraft.policy.rules.listindex import SUPPRESSED
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.addresses import Address, is_loopback, parse_address
 from smtpraft.runtime.keyfiles.files import UnusableFile
@@ -49,6 +50,7 @@ def advise(config: Config) -> Iterator[str]:
     yield from _senders(config)
     yield from _routes(config)
     yield from _mailbox_copies(config)
+    yield from _suppression(config)
     yield from _unknown_ports(config)
     yield from map(str, rule_flaws(config.smtp.rules))
     yield from _invisible_in_secret(config)
@@ -166,6 +168,18 @@ def _mailbox_copies(config: Config) -> Iterator[str]:
         yield (
             f"delivery.mailbox_copies_s is {keep_s:g} seconds, but copies must reach back to the mail store's last "
             "backup; for three days, write 3d"
+        )
+
+
+def _suppression(config: Config) -> Iterator[str]:
+    """Warn of a time that suppresses hardly anything, and of rules that refuse what delivery would suppress."""
+    suppress_s = config.delivery.suppress_s
+    if 0 < suppress_s < 3600:
+        yield f"delivery.suppress_s is {suppress_s:g} seconds, which suppresses little; for 30 days, write 30d"
+    if suppress_s and any(rule.refuse and f"list:{SUPPRESSED}" in rule.recipient for rule in config.smtp.rules):
+        yield (
+            f"delivery.suppress_s is set, and a rule refuses the recipients in list:{SUPPRESSED}. Some clients then "
+            "drop the message for its other recipients too; remove that rule"
         )
 
 

@@ -373,6 +373,8 @@ class _RawDocument(_RawSettings):
             self.problems.append(f"{where}: {name} is each node's own setting: write it in the node's file")
         elif name == "dkim.keys":
             self._reject(name, "the cluster stores the keys apart from the document; use `smtpraft dkim`", where)
+        elif name == "delivery.suppress_s" and self._level < Feature.SUPPRESSION:
+            self._reject(name, too_early("suppression", Feature.SUPPRESSION), where)
         else:
             super()._set(name, given, where)
             if self._level < Feature.TIME_UNITS and name not in self._wrong and (unit := later_time_unit(name, given)):

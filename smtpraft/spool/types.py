@@ -510,6 +510,8 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     """True if a recipient has failed because its mail could loop."""
     is_silenced: bool = False
     """True if a notification was due, and the settings suppress it. Only the history reads this."""
+    dead: frozenset[int] = frozenset()
+    """The ordinals of the recipients to suppress once this is committed. It does not go into the log."""
 
     @property
     def notifications(self) -> bytes:

@@ -932,6 +932,30 @@ def from_stranger(rig: PageCluster, to: str, author: str, subject: str) -> str:
     return str(found(rig, name)["id"])
 
 
+def test_a_helpdesk_takes_an_address_off_the_list_suppressed(
+    page: Page, adopted: PageCluster, pictures: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (link,) = re.findall(r"http://\S+/#token=\S+", add_token(adopted, capsys, "sam", "helpdesk"))
+    command(adopted, "config", "set", "delivery.suppress_s", "30d")
+    try:
+        command(adopted, "list", "add", "suppressed", "gone@example.net", "--comment", MARKUP)
+        with page.another_window() as desk:
+            desk.look(*DESKTOP)
+            desk.open(link)
+            desk.wait_text("#token-name", "sam")
+            desk.follow("Blocks and bans")
+            desk.wait_text("#suppressed-rows", MARKUP)
+            in_three_looks(desk, pictures / "suppressed")
+            desk.click("[aria-label='Delete: gone@example.net in suppressed']")
+            confirm(desk)
+            desk.wait_text("#suppressed-rows", "No address is suppressed")
+            assert desk.complaints == []
+    finally:
+        command(adopted, "config", "unset", "delivery.suppress_s")
+        command(adopted, "list", "delete", "suppressed", "--all")
+        command(adopted, "token", "revoke", "sam")
+
+
 def test_a_helpdesk_finds_releases_and_blocks_and_the_record_names_it(
     page: Page, team: PageCluster, pictures: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -31,6 +31,7 @@ from benches.system.realmail.systems import (
     TLS_GROUP,
     WITH_COPIES,
     WITH_RULES,
+    WITH_SUPPRESSION,
     MailSystem,
     Nodes,
     PostfixWithHelpers,
@@ -325,6 +326,7 @@ def main() -> int:
     parser.add_argument("--control", type=Path)
     parser.add_argument("--without-postfix", action="store_true")
     parser.add_argument("--with-rules", action="store_true")
+    parser.add_argument("--with-suppression", action="store_true")
     parser.add_argument("--with-copies", action="store_true")
 
     def run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
@@ -335,6 +337,8 @@ def main() -> int:
             programs["control"] = arguments.control
         if arguments.with_rules:
             programs[WITH_RULES] = arguments.program
+        if arguments.with_suppression:
+            programs[WITH_SUPPRESSION] = arguments.program
         if arguments.with_copies:
             programs[WITH_COPIES] = arguments.program
         measure(plan, arguments.rows, programs, with_postfix=not arguments.without_postfix)

@@ -1,4 +1,4 @@
-"""A large table of rules, and a large list, of which nothing matches the mail of the workloads."""
+"""A large table of rules, and large lists, of which nothing matches the mail of the workloads."""
 
 from __future__ import annotations
 
@@ -46,3 +46,9 @@ def entries() -> str:
     forms = ("spam{0}@example.com", "@spam{0}.example", ".spam{0}.example", "198.19.{1}.{2}")
     numbers = range(LIST_ENTRIES // len(forms))
     return "".join(form.format(number, *divmod(number, 256)) + "\n" for number in numbers for form in forms)
+
+
+def dead_addresses() -> str:
+    """Return a full list `suppressed` as the input of `list import`, with comments like those that the nodes write."""
+    reply = "550 5.1.1 The account that you tried to reach does not exist"
+    return "".join(f"gone{each}@dead{each % 5000}.example # {each:012}: {reply}\n" for each in range(LIST_ENTRIES))

@@ -13,7 +13,7 @@ from typing import Final
 
 from benches.system import postfix
 from benches.system.realmail import model, rounds, slowdown
-from benches.system.realmail.systems import WITH_COPIES, WITH_RULES
+from benches.system.realmail.systems import WITH_COPIES, WITH_RULES, WITH_SUPPRESSION
 from benches.system.realmail.tables import MODEL_CPU
 from smtpraft.tools.bench import figures as kept
 from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
@@ -84,6 +84,21 @@ def measure_rules(plan: BenchPlan) -> None:
     for row in rows:
         for system, side in ((WITH_RULES, "with"), ("smtpraft", "without")):
             plan.figures.values[f"rules.{row}.{side}.cpu_us"] = found.values[f"{system}.real.{row}.cpu_us"]
+
+
+def measure_suppression(plan: BenchPlan) -> None:
+    """Measure `relay` with and without a full list `suppressed`. The figures are `suppression.with` and `.without`.
+
+    Raises:
+        BenchFailed: as `measure`.
+    """
+    if reason := why_not():
+        plan.figures.reasons["suppression."] = reason
+        return
+    found = run_isolated(plan, rounds, "relay", "--with-suppression", "--without-postfix")
+    plan.figures.warnings += dict.fromkeys(found.warnings)
+    for system, side in ((WITH_SUPPRESSION, "with"), ("smtpraft", "without")):
+        plan.figures.values[f"suppression.{side}.cpu_us"] = found.values[f"{system}.real.relay.cpu_us"]
 
 
 def measure_copies(plan: BenchPlan) -> None:

@@ -48,6 +48,8 @@ WITH_RULES: Final = "rules"
 """The name of the nodes that get the table and the list of the module `rules`."""
 WITH_COPIES: Final = "copies"
 """The name of the nodes that keep copies of the mail for the mailboxes."""
+WITH_SUPPRESSION: Final = "suppression"
+"""The name of the nodes that suppress dead addresses, and have a full list of them."""
 TLS_GROUP: Final = "SMTPRAFT_DELIVERY__TLS_GROUP"
 SENDER_CHECKS: Final = "SMTPRAFT_SMTP__SENDER_CHECKS"
 COPIES: Final = "SMTPRAFT_DELIVERY__MAILBOX_COPIES_S"
@@ -249,6 +251,8 @@ class Nodes(Build):
             environ["SMTPRAFT_SMTP__MILTERS"] = f"{self.hosts[0]}:{RSPAMD_PORT}"
         if filters is Filters.SENDER_CHECKS:
             environ[SENDER_CHECKS] = "true"
+        if name == WITH_SUPPRESSION:
+            environ["SMTPRAFT_DELIVERY__SUPPRESS_S"] = "30d"
         self.keeps_copies = name == WITH_COPIES or COPIES in environ
         self._copies_count = 0  # that the disks must have
         environ.setdefault(COPIES, "1d" if self.keeps_copies else "0")
@@ -271,6 +275,9 @@ class Nodes(Build):
             )
         if self.name == WITH_RULES:
             self._load_rules(endpoint)
+        if self.name == WITH_SUPPRESSION:
+            command = ("list", "import", "suppressed", "-", "--expire", "30d", "--endpoints", endpoint)
+            network.call(self._program, *command, text=rules.dead_addresses())
 
     def adopt_settings(self) -> None:
         """Move the running nodes' settings and keys into the cluster's document, as `smtpraft init` does."""

@@ -1,7 +1,7 @@
 // Blocks, bans and the other lists, and the form that asks what would happen to a message.
 
 const BLOCK_LISTS = { "block:from": "the From: that readers see", "block": "the envelope sender" };
-const LIST_NOTES = { allow: "Mail from there skips the greylist and DNS block lists. Filters, DMARC and blocks still apply." };
+const LIST_NOTES = { allow: "Mail from there skips the greylist and DNS block lists. Filters, DMARC and blocks still apply.", suppressed: "While delivery.suppress_s is set, the mail of users and relay networks for it fails without an attempt." };
 const BLOCK_NOTE = "Strangers’ mail from there is refused, on all nodes. Users and relay networks are not affected.";
 const LIFETIMES = [[0, "until it is lifted"], [3600, "an hour"], [86400, "a day"], [604800, "a week"], [2592000, "30 days"]];
 const ENTRY_FIELDS = [{ name: "expire", label: "For how long", options: LIFETIMES }, { name: "comment", label: "Comment", maxlength: 200, autocomplete: "off" }];
@@ -42,11 +42,14 @@ function askToChoose(verb, note, choices) {
 async function showLists() {
   const turn = ++listTurn, match = $("list-find").value.trim(), query = `limit=${ROWS_SHOWN}&match=${encodeURIComponent(match)}`;
   const entriesOf = async (name) => ({ name, ...(await talk(`/v1/lists/entries?name=${encodeURIComponent(name)}&${query}`)) });
-  const [bans, all, ...blocks] = await Promise.all([talk(`/v1/bans?${query}`), may("operate") ? talk("/v1/lists") : {}, ...Object.keys(BLOCK_LISTS).map(entriesOf)]);
+  const [bans, all, ...blocks] = await Promise.all([talk(`/v1/bans?${query}`), talk("/v1/lists"), ...Object.keys(BLOCK_LISTS).map(entriesOf)]);
   const others = (all.lists || []).filter((one) => !Object.hasOwn(BLOCK_LISTS, one.name));
   const other = may("operate") && await entriesOf(others.find((one) => one.name === $("list-name").value)?.name ?? "allow");
+  const suppressed = others.some((one) => one.name === "suppressed") && await entriesOf("suppressed");
   if (turn !== listTurn) return;
   drawBlocks(blocks.filter((list) => list.status !== 404), match);  // a list may not exist before its first entry
+  $("suppressed").hidden = !suppressed;
+  if (suppressed) redraw("suppressed-rows", listedRows(suppressed, (suppressed.entries || []).map((one) => entryRow("suppressed", one)), { columns: 4, match, none: ["No address is suppressed"] }));
   redraw("ban-rows", listedRows(bans, (bans.bans || []).map(banRow), { columns: 4, match, none: ["Nobody is locked out"] }));
   if (!other) return;
   redraw("list-name", others.map((one) => el("option", { value: one.name }, `${one.name} (${whole(one.size)})`)));

@@ -1,7 +1,8 @@
 """The routes that show and change lists. Entries name people, so `read` sees none.
 
 `helpdesk` sees only the lists that block, and changes only their addresses and domains. Other lists can skip filters or
-redirect mail, and one network or `.com` can block everybody.
+redirect mail, and one network or `.com` can block everybody. While `delivery.suppress_s` is set, it also sees the list
+`suppressed`, and deletes its entries. It adds none, because they would stop our own people's mail.
 """
 
 from __future__ import annotations
@@ -21,7 +22,16 @@ from smtpraft.admin.people.handlers import ChangeView, PeopleQuery, SortedNames,
 from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, Time, doc
-from smtpraft.policy.rules.listindex import ALLOW, BLOCK, BLOCK_FROM, canonical_entry, check_name, is_network, key_of
+from smtpraft.policy.rules.listindex import (
+    ALLOW,
+    BLOCK,
+    BLOCK_FROM,
+    SUPPRESSED,
+    canonical_entry,
+    check_name,
+    is_network,
+    key_of,
+)
 from smtpraft.policy.rules.lists import Lists
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX
@@ -128,17 +138,19 @@ class ListHandlers(Handlers):
         self._sorted = SortedNames(order=str)
 
     @get("/v1/lists", AccessRole.OPERATE)
-    async def list_lists(self, query: ReadQuery) -> AllListsView:
-        """Name all lists. `block`, `block:from` and `allow` always exist."""
+    async def list_lists(self, request: web.Request, query: ReadQuery) -> AllListsView:
+        """Name the lists that the role may see. `block`, `block:from` and `allow` always exist."""
         if query.is_linearizable:
             await self._records.catch_up()
         index = self._index
-        return AllListsView([ListSizeView(name, index.size(name), index.exists(name)) for name in index.names()])
+        names = self._helpdesk_lists() if caller_of(request).role == HELPDESK else self._lists.names()
+        sizes = {name: index.size(name) for name in names}
+        return AllListsView([ListSizeView(name, size, index.exists(name) or not size) for name, size in sizes.items()])
 
     @get("/v1/lists/entries", AccessRole.OPERATE, errors=(404,), timeout_s=ALL_NODES_S)
     async def list_entries(self, request: web.Request, query: ListEntriesQuery) -> ListPageView:
         """List the entries of a list. `match` searches their comments too."""
-        _limit_helpdesk(request, query.name, ())
+        _limit_helpdesk(request, query.name, (), self._helpdesk_lists())
         if query.is_linearizable:
             await self._records.catch_up()
         with api_errors():
@@ -148,7 +160,7 @@ class ListHandlers(Handlers):
     @post("/v1/lists/add", errors=(409,), timeout_s=ALL_NODES_S)
     async def add_to_list(self, request: web.Request, body: AddToListRequest) -> ChangedListView:
         """Add entries to a list, which is created if need be. Existing entries get the new comment and expiry."""
-        _limit_helpdesk(request, body.name, body.entries)
+        _limit_helpdesk(request, body.name, body.entries, BLOCKING)
         with api_errors():
             entries = await self._lists.add(body.name, body.entries, body.comment, body.expire_s)
         log.info("list entries added name=%s count=%d", body.name, len(entries))
@@ -157,7 +169,7 @@ class ListHandlers(Handlers):
     @post("/v1/lists/delete", errors=(404, 409), timeout_s=None)  # each batch has a limit
     async def delete_from_list(self, request: web.Request, body: DeleteFromListRequest) -> ChangedListView:
         """Delete entries of a list, or the list."""
-        _limit_helpdesk(request, body.name, body.entries or (), is_whole=body.all)
+        _limit_helpdesk(request, body.name, body.entries or (), self._helpdesk_lists(), is_whole=body.all)
         entries: list[str] = []
         with api_errors():
             if body.all and body.entries is UNSET:
@@ -169,8 +181,13 @@ class ListHandlers(Handlers):
                 raise ApiError(400, 'send either entries or "all": true')
         return await self._changed(body.name, entries, warns_of_block=body.name in BLOCKING)
 
+    def _helpdesk_lists(self) -> Sequence[str]:
+        """Return the lists that the role `helpdesk` may see, and delete from."""
+        return (*BLOCKING, SUPPRESSED) if self._lists.is_suppressing else BLOCKING
+
     async def _changed(self, name: str, entries: list[str], *, warns_of_block: bool) -> ChangedListView:
         warnings = [text for entry in entries for text in self._block_warnings(entry)] if warns_of_block else []
+        warnings += self._suppression_warnings(entries) if name == SUPPRESSED else []
         warnings += unconfirmed(await self._catch_up_all())
         return ChangedListView(name, entries, self._index.size(name), warnings=warnings or UNSET)
 
@@ -179,6 +196,16 @@ class ListHandlers(Handlers):
         find = index.of_client if is_network(entry) else index.of_address if "@" in entry else index.of_domain
         holders = index.of_pattern(entry) + find(entry)
         return [f"{entry} is still blocked: see `smtpraft list show {name}`" for name in BLOCKING if name in holders]
+
+    def _suppression_warnings(self, entries: Sequence[str]) -> list[str]:
+        index = self._index
+        present = [entry for entry in entries if SUPPRESSED in index.of_pattern(entry)]
+        if not self._lists.is_suppressing:
+            return [f"only rules use the list {SUPPRESSED}, because delivery.suppress_s is 0"] if present else []
+        covered = [each for each in entries if each not in present and SUPPRESSED in index.of_address(each)]
+        return [
+            f"{entry} is still suppressed by a wider entry: see `smtpraft list show {SUPPRESSED}`" for entry in covered
+        ]
 
     def _page(self, query: ListEntriesQuery, keys: Sequence[str]) -> ListPageView:
         prefix, match = key_of(query.name, ""), query.match.lower()
@@ -198,18 +225,22 @@ class ListHandlers(Handlers):
         return ListPageView(found[: query.limit], found[-2].entry if len(found) > query.limit else None)
 
 
-def _limit_helpdesk(request: web.Request, name: str, entries: Sequence[str], *, is_whole: bool = False) -> None:
+def _limit_helpdesk(
+    request: web.Request, name: str, entries: Sequence[str], allowed: Sequence[str], *, is_whole: bool = False
+) -> None:
     """Raise ApiError if the client has the role `helpdesk`, and asks for more than that may do."""
     if caller_of(request).role != HELPDESK:
         return
-    if name not in BLOCKING:
-        raise ApiError(403, f"the role helpdesk may use only the lists {BLOCK} and {BLOCK_FROM}")
+    if name not in allowed:
+        raise ApiError(
+            403, f"the role helpdesk may do this only with the lists {', '.join(allowed[:-1])} and {allowed[-1]}"
+        )
     try:
         canonical = [canonical_entry(entry) for entry in entries]
     except ValueError as error:
         raise ApiError(400, str(error)) from None
     if is_whole or any("@" not in entry for entry in canonical):
-        raise ApiError(403, "the role helpdesk may block and unblock only single addresses, and @domain")
+        raise ApiError(403, "the role helpdesk may change only single addresses, and @domain")
     if len(", ".join(canonical).encode()) > HELPDESK_BYTES_MAX:
         raise ApiError(403, f"the role helpdesk may send {HELPDESK_BYTES_MAX} bytes of entries at once: send fewer")
 

@@ -24,6 +24,7 @@ from smtpraft.admin.tracing.search import TEXT_CHARS_MAX, FilterView
 from smtpraft.admin.views import HeaderFrom, Key, Time, choices, doc
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.errors import NotReplicated, Stopped
+from smtpraft.spool.ends import SUPPRESSED_REPLY
 from smtpraft.spool.history.feed import BeyondTheLog, FeedPage, OutcomeFeed
 from smtpraft.spool.history.outcomes import KINDS, OUTCOMES_MAX, OutcomeEvent
 from smtpraft.spool.selection import MailQuery, covers
@@ -79,6 +80,7 @@ class OutcomeView(Struct, kw_only=True):
     status: Annotated[str | None, doc("The enhanced status code (RFC 3463).")]
     reply: Annotated[str | None, doc("The server's reply, or our own reason.")]
     server: Annotated[str | None, doc("The server that was tried, as `name[address]`.")]
+    suppressed: Annotated[bool, doc("True if the recipients failed because they are on the list `suppressed`.")] = False
 
 
 class OutcomesView(Struct):
@@ -198,6 +200,7 @@ class OutcomeHandlers(Handlers):
             status=result.status or None,
             reply=result.reply.removesuffix(f" [{result.tls}]") or None,
             server=result.server or None,
+            suppressed=result.what == "failed" and result.reply == SUPPRESSED_REPLY,
         )
         if (envelope := event.envelope) is not None:
             view.message_id, view.envelope_id = envelope.message_id or None, envelope.envelope_id or None

@@ -48,7 +48,7 @@ KINDS: Final = (
     ),
     *("kept", "lost", "maildir", "ageing", "poison", "certificate"),
     *("way-out", "settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
-    *("backup", "mailbox-copies", "erasing", "load"),
+    *("backup", "mailbox-copies", "erasing", "suppression", "load"),
 )
 """In the order in which troubles of one level are listed."""
 HEALTHY: Final = "Healthy"
@@ -1085,6 +1085,17 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
             )
 
 
+def _suppression(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if any(condition.is_suppression_full for condition in facts.conditions.values()):
+        yield TroubleView(
+            "suppression",
+            _WARNING,
+            "The list suppressed is full",
+            ["Further dead addresses are not added, so their mail is tried each time. No mail is refused."],
+            "Delete entries with `smtpraft list delete`, and shorten `delivery.suppress_s` for the new ones.",
+        )
+
+
 def _load(facts: ClusterFacts) -> Iterator[TroubleView]:
     if full := {node: each for node, each in facts.conditions.items() if each.loop_percent >= FULL_PERCENT}:
         details = [
@@ -1105,7 +1116,7 @@ RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_leaders, _stalls, _majority, _outages, _ways_out, _filters, _readiness, _lags, _queue, _certificates),
     *(_sources, _refusals, _harm, _losses, _routine_losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
-    *(_erasing, _backups, _mailbox_copies, _load),
+    *(_erasing, _backups, _mailbox_copies, _suppression, _load),
 ]
 
 

@@ -11,7 +11,7 @@ from smtpraft.cli.parser.options import slow_remote, time_s
 from smtpraft.cli.parser.people import add_source_options
 
 _ENTRY: Final = "ann@example.net, @example.net, .example.net for its subdomains, 192.0.2.1 or 192.0.2.0/24"
-_NAME: Final = "block, block:from, allow, or a name that rules use as list:NAME"
+_NAME: Final = "block, block:from, allow, suppressed, or a name that rules use as list:NAME"
 
 
 def list(commands: Commands) -> None:  # noqa: A001 - a declaration has the name of its command

@@ -17,7 +17,7 @@ from smtpraft.client.api import ApiClient, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import show, show_rows
 from smtpraft.client.textfile import check_counts
-from smtpraft.policy.rules.listindex import ALLOW, BLOCK, BLOCK_FROM, BUILT_IN, canonical_entry, is_network
+from smtpraft.policy.rules.listindex import ALLOW, BLOCK, BLOCK_FROM, BUILT_IN, SUPPRESSED, canonical_entry, is_network
 from smtpraft.policy.rules.lists import COMMENT_CHARS_MAX, ENTRIES_MAX
 
 _EFFECTS: Final = {
@@ -63,6 +63,8 @@ def delete(client: ApiClient, arguments: Namespace) -> int:
         text = f"Deleted {', '.join(facts['entries'])}. {_size(facts)}"
     elif name in _EFFECTS:
         text = _size(facts)
+    elif name == SUPPRESSED:
+        text = f"{_size(facts)} If a rule names it, that rule defers mail until `smtpraft list add {name}`."
     else:
         text = f"The list {name} is deleted. A rule that still names it defers mail, until `smtpraft list add {name}`."
     return show(arguments.write_out, facts, text)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final
 
 from smtpraft.admin.tracing.explain import (
@@ -16,13 +16,14 @@ from smtpraft.admin.tracing.explain import (
 from smtpraft.config import Config
 from smtpraft.control.editing import as_toml
 from smtpraft.delivery.loops import returned_mail
-from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
+from smtpraft.delivery.routes import DISCARD, NO_ROUTE, Destination, Routes
 from smtpraft.delivery.tls.requirements import Check, Use
 from smtpraft.node.explain.dryrun import DryCommand, DryRun, filters_for
 from smtpraft.policy.rules.form import LIMITS
 from smtpraft.policy.rules.rule import ACTIONS, RECIPIENT_CHECKS
 from smtpraft.protocols.mail import header
 from smtpraft.smtp.state import Client
+from smtpraft.spool.ends import SUPPRESSED_REPLY
 
 _CERTIFICATES: Final = {
     Check.NOTHING: "any certificate",
@@ -36,10 +37,18 @@ ReportLine = tuple[str, str, str]
 class DryRunReport:
     """The explanation of one run. Create it on the loop, where the routes are; `view` may run on a thread."""
 
-    def __init__(self, run: DryRun, config: Config, routes: Routes, suspended: Container[str]) -> None:
+    def __init__(
+        self,
+        run: DryRun,
+        config: Config,
+        routes: Routes,
+        suspended: Container[str],
+        is_suppressed: Callable[[str], bool],
+    ) -> None:
         self._run = run
         self._config = config
         self._suspended = suspended
+        self._is_suppressed = is_suppressed
         self._deliveries: list[tuple[str, str, Destination]] = []
         if run.submission is not None:
             mail = run.submission.envelope
@@ -147,15 +156,19 @@ class DryRunReport:
             yield "quarantine", "", f"{run.envelope.held}; it waits for `smtpraft queue release`"
 
     def _delivery_steps(self) -> Iterator[ReportLine]:
-        envelope = self._run.envelope
+        envelope, client = self._run.envelope, self._run.client
+        is_own = client is not None and bool(client.user or client.rights.relay)
         for address, sender, destination in self._deliveries:
             given = envelope.originals.get(address, address)
             words = [str(destination), f"from <{sender}>"]
             words += [f"for {given}"] if given != address else []
-            words += ["a hidden copy"] if envelope.dsn.get(address, ("", ""))[0] == "NEVER" else []
+            is_copy = envelope.dsn.get(address, ("", ""))[0] == "NEVER"
+            words += ["a hidden copy"] if is_copy else []
             words += ["suspended"] if str(destination) in self._suspended else []
             words += ["it waits"] if destination is NO_ROUTE else []
             yield "route", address, ", ".join(words)
+            if is_own and not is_copy and destination is not DISCARD and self._is_suppressed(address):
+                yield "warning", address, f"it fails: {SUPPRESSED_REPLY}"
         for destination in dict.fromkeys(destination for _, _, destination in self._deliveries):
             yield from self._send_as_steps(destination)
             yield from (("TLS", server.site, self._tls(server)) for server in destination.servers if server.host)

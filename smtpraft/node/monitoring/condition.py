@@ -177,6 +177,7 @@ class OwnCondition:
             destinations=self._destinations(),
             login_problem=cut(mail.accounts.logins.problem(), REASON_BYTES_MAX),
             stray_domains=[cut(domain, NAME_BYTES_MAX) for domain in self.stray_domains()[-DOMAINS_MAX:]],
+            is_suppression_full=mail.suppression.is_full,
             loop_percent=self.load.percent,
             workers=config.smtp.workers,
         )

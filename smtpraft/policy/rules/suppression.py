@@ -21,6 +21,7 @@ from smtpraft.errors import SmtpRaftError
 from smtpraft.policy.rules.listindex import SUPPRESSED, canonical_entry
 from smtpraft.policy.rules.lists import COMMENT_CHARS_MAX, Lists
 from smtpraft.protocols.mail.mailbox import canonical_address
+from smtpraft.runtime.counters import counter
 from smtpraft.spool.recordclient import BatchConflict
 from smtpraft.spool.records import BATCH_RECORDS_MAX
 
@@ -34,9 +35,10 @@ WRITE_PAUSE_S: Final = 0.1  # for each write, every node counts the records of a
 class SuppressionCounts:
     """The addresses that this node has tried to add since the process started."""
 
-    added: int = 0
-    dropped: int = 0
-    """Those that were not added, because the list was full or the write failed."""
+    added: int = counter("suppression_added", "Dead addresses that this node has put on the list suppressed.")
+    dropped: int = counter(
+        "suppression_dropped", "Dead addresses left off that list: it was full, or the write failed."
+    )
 
 
 class Suppression:
@@ -58,6 +60,11 @@ class Suppression:
         self.is_on = self._lists.is_suppressing = suppress_s > 0
         if not self.is_on:
             self._unwritten.clear()
+
+    @property
+    def is_full(self) -> bool:
+        """True if dead addresses are left off the list, because it has no room."""
+        return self.is_on and not self._lists.room(SUPPRESSED)
 
     def has(self, address: str) -> bool:
         """True if the list has `address` or its domain."""

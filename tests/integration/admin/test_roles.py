@@ -28,7 +28,7 @@ from .staff import ADMIN, SECRET_TEXT, SHOP, Site, site
 HELPDESK = {
     *(f"GET /v1/{path}" for path in ("whoami", "status", "overview", "events", "troubles", "activity", "charts")),
     *(f"GET /v1/{path}" for path in ("domains", "certificates", "search", "queue", "queue/{id}", "queue/{id}/trace")),
-    *(f"GET /v1/{path}" for path in ("corrections", "bans", "lists/entries")),
+    *(f"GET /v1/{path}" for path in ("corrections", "bans", "lists", "lists/entries")),
     *(f"POST /v1/{path}" for path in ("bans/delete", "queue/flush", "queue/release", "lists/add", "lists/delete")),
 }
 OUTCOMES = {"GET /v1/whoami", "GET /v1/outcomes"}

@@ -173,6 +173,7 @@ def _monitored(config, delivery):
     mail = SimpleNamespace(
         delivery=delivery,
         accounts=accounts,
+        suppression=SimpleNamespace(is_full=False),
         smtp=SimpleNamespace(statistics=SmtpStatistics()),
         readiness=SimpleNamespace(failed=list),
         document=SimpleNamespace(state=DocumentState),

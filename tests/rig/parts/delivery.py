@@ -21,6 +21,7 @@ from smtpraft.config import ClusterSettings, DeliverySettings, RouteSettings
 from smtpraft.delivery.copies.keeper import MailboxCopies
 from smtpraft.delivery.delivery import LOADED_MAX, Delivery
 from smtpraft.delivery.interfaces import FindRecipients, Peers, QueueSigner
+from smtpraft.delivery.judge.suppressed import SuppressionList
 from smtpraft.delivery.queues import DestinationServices
 from smtpraft.delivery.reporter import AddressServices
 from smtpraft.delivery.routes import routes_of
@@ -38,6 +39,18 @@ LEASE_S = 1e9
 DEFAULT_LEASE_S = ClusterSettings().lease_ms / 1000
 
 
+class NoSuppression:
+    """The list `suppressed` of a node without `delivery.suppress_s`."""
+
+    is_on = False
+
+    def has(self, address: str) -> bool:
+        return False
+
+    def add(self, address: str, status: str, reply: str, queue_id: str) -> None:
+        pass
+
+
 def new_delivery(
     settings: DeliverySettings,
     *,
@@ -46,6 +59,7 @@ def new_delivery(
     find_recipients: FindRecipients | None = None,
     discarding_rule: Callable[[str], str] = lambda address: "",
     on_store_refusal: Callable[[str], None] = lambda address: None,
+    suppression: SuppressionList | None = None,
     **services: Any,
 ) -> Delivery:
     """Return a delivery with these fields of `DeliveryServices`. The others are those of a node without a cluster."""
@@ -58,7 +72,10 @@ def new_delivery(
             cluster_id=b"", nodes=lambda: 1, is_us=lambda host: False, records=None, tokens=None
         ),
         "addresses": AddressServices(
-            find_recipients=find_recipients, discarding_rule=discarding_rule, on_store_refusal=on_store_refusal
+            find_recipients=find_recipients,
+            discarding_rule=discarding_rule,
+            on_store_refusal=on_store_refusal,
+            suppression=suppression or NoSuppression(),
         ),
         "text_files": TextFiles(data_dir, free_bytes_min=0),
         "sandbox": InProcess(),
@@ -76,6 +93,7 @@ class DeliveryRig:
         """For `copies`."""
         self.find_recipients: FindRecipients | None = None
         self.signer: QueueSigner | None = None
+        self.suppression: SuppressionList | None = None
         self.peers: Peers | None = None
         self.copies: MailboxCopies | None = None
         self.local_domains: Sequence[str] = ()
@@ -108,6 +126,7 @@ class DeliveryRig:
             lease_s=self.lease_s,
             sandbox=self.sandbox or InProcess(),
             find_recipients=self.find_recipients,
+            suppression=self.suppression,
             signer=self.signer,
             network=network,
             peers=self.peers,

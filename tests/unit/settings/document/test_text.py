@@ -68,7 +68,7 @@ def test_a_path_in_a_document_is_not_looked_up(monkeypatch: pytest.MonkeyPatch) 
 
 def test_nothing_is_added_to_the_documents_of_a_level() -> None:
     """A member that is down cannot refuse a draft. So what a later release adds must wait for that release's level."""
-    assert sum(setting.service for setting in SETTINGS.values()) == 43
+    assert sum(setting.service for setting in SETTINGS.values()) == 44
     tables = (RouteSettings, FilterSettings, LimitSettings, RuleSettings)
     assert [len(table.__struct_fields__) for table in tables] == [17, 7, 3, 33]
 
@@ -97,6 +97,13 @@ def test_a_file_cannot_name_a_secret(tmp_path: Path) -> None:
     (tmp_path / "file").write_text(ROUTE.format("*", "smtp://relay") + 'user = "u"\npassword_secret = "relay"')
     with pytest.raises(ConfigError, match="write password_file"):
         load(str(tmp_path / "file"), {})
+
+
+def test_suppression_waits_for_its_level() -> None:
+    text = 'delivery.suppress_s = "30d"'
+    (problem,) = problems(text, Feature.SUPPRESSION - 1)
+    assert "suppression needs level 9, but a member has the file hold-level" in problem
+    assert with_document(Config(), text, level=Feature.SUPPRESSION).delivery.suppress_s == 30 * 86_400
 
 
 @pytest.mark.parametrize("text", [ROUTE.format("*", "https://app/?key=1"), 'delivery.routes = ["*=http://app/?key=1"]'])
