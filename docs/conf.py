@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from smtpraft.admin.openapi import all_handlers, describe
+from smtpraft.sending.messages import MessageHandlers
 
 project = "smtpraft"
 project_copyright = "the authors of smtpraft"
@@ -32,7 +33,7 @@ def _unlink_repository_files(app: Any, name: str, source: list[str]) -> None:
 def _write_api_description(app: Any) -> None:
     """Generate openapi.json, at the top of the site."""
     Path(app.outdir).mkdir(parents=True, exist_ok=True)
-    Path(app.outdir, "openapi.json").write_bytes(describe(all_handlers()))
+    Path(app.outdir, "openapi.json").write_bytes(describe([*all_handlers(), MessageHandlers]))
 
 
 def _link_api_description(app: Any, name: str, source: list[str]) -> None:

@@ -21,6 +21,7 @@ from release import command_list
 from smtpraft import config
 from smtpraft.admin.openapi import TAGS, all_handlers, describe
 from smtpraft.config import SECTIONS, SETTINGS, Config, Setting
+from smtpraft.sending.messages import MessageHandlers
 
 PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "settings.md"
 ROUTES_PAGE: Final = PAGE.with_name("api-routes.md")
@@ -138,7 +139,7 @@ def rewritten(page: str) -> str:
 
 def routes_rewritten(page: str) -> str:
     """Return the page of API routes with its tables regenerated from the OpenAPI description."""
-    api = json.loads(describe(all_handlers()))
+    api = json.loads(describe([*all_handlers(), MessageHandlers]))
     head = "| Request | Role | Fields | Meaning |\n|---|---|---|---|\n"
     tables = {tag: f"\n## {tag}\n\n{text}\n\n{head}" for tag, text in TAGS.items()}
     for path, operations in api["paths"].items():

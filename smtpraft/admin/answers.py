@@ -40,6 +40,7 @@ class ApiError(Exception):
     ) -> None:
         super().__init__(text)
         self.status = status
+        self.code = code
         self._view = ErrorView(text, code, revision)
         self._headers = headers
 

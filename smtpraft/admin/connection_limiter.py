@@ -1,4 +1,4 @@
-"""Limit the connections to the admin port: their number, the time for a request to arrive, and their time on the loop.
+"""Limit the connections to an HTTP port: their number, the time for a request to arrive, and their time on the loop.
 
     socket ── TLS, if configured ── ConnectionLimiter ── aiohttp
 
@@ -22,28 +22,30 @@ log = logging.getLogger("smtpraft.admin.gate")
 
 REQUEST_S: Final = 10.0  # from the connect, or from the first byte of a later request, to the end of the body
 CONNECTIONS_MAX: Final = 256
-SHARE: Final = 8  # the admin port may use at most 1/SHARE of all file descriptors
+SHARE: Final = 8  # a port may use at most 1/SHARE of all file descriptors
 EXEMPT_PERCENT: Final = 75  # of the slots; the others remain for probes
 SLICE_BYTES: Final = 2 * 1024  # parsed at a time: this many bytes of tiny chunks take half a millisecond
 AUTHORIZED_SLICE_BYTES: Final = 16 * 1024
 LOG_EVERY_S: Final = 60.0
 
 
-def connections_max() -> int:
-    """Return how many connections the admin port may have, given the limit on open files."""
+def connections_max(wanted: int = CONNECTIONS_MAX) -> int:
+    """Return how many connections a port may have, given the limit on open files."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return CONNECTIONS_MAX if soft == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, max(8, soft // SHARE))
+    return wanted if soft == resource.RLIM_INFINITY else min(wanted, max(8, soft // SHARE))
 
 
 class Slots:
     """The open connections of one listener."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "admin", wanted: int = CONNECTIONS_MAX) -> None:
+        """`name` is for the log. For `wanted`, see `connections_max`."""
+        self._wanted = wanted
         self._closable: dict[str, dict[ConnectionLimiter, None]] = {}  # by client address; the longest unused first
         self._exempt: set[ConnectionLimiter] = set()
         self._count = 0
-        self._full = _RareLog(logging.WARNING, "admin port is full, its oldest connections are closed")
-        self._slow = _RareLog(logging.INFO, "admin connections closed, no complete request came in time")
+        self._full = _RareLog(logging.WARNING, f"{name} port is full, its oldest connections are closed")
+        self._slow = _RareLog(logging.INFO, f"{name} connections closed, no complete request came in time")
 
     def __len__(self) -> int:
         return self._count
@@ -52,7 +54,7 @@ class Slots:
         """Count a new connection, and close another if there are too many."""
         self._count += 1
         self._closable.setdefault(limiter.client, {})[limiter] = None
-        if self._count > connections_max():
+        if self._count > connections_max(self._wanted):
             most = max(self._closable.values(), key=len)
             oldest = next(iter(most))
             self._full.count(oldest.client)
@@ -66,7 +68,7 @@ class Slots:
         """Make a connection the last to be closed; with `exempt`, protect it if `EXEMPT_PERCENT` allows."""
         if not self._take_out(limiter):
             return
-        if exempt and len(self._exempt) < connections_max() * EXEMPT_PERCENT // 100:
+        if exempt and len(self._exempt) < connections_max(self._wanted) * EXEMPT_PERCENT // 100:
             self._exempt.add(limiter)
         else:
             self._closable.setdefault(limiter.client, {})[limiter] = None
@@ -131,6 +133,7 @@ class ConnectionLimiter(asyncio.Transport, asyncio.Protocol):
         self._is_in_request = False
         self._is_authorized = False
         self._is_answering = False
+        self._is_uploading = False
         self._is_scheduled = False
         self._is_paused = False
         self._is_writing_paused = False
@@ -152,6 +155,12 @@ class ConnectionLimiter(asyncio.Transport, asyncio.Protocol):
         self._is_authorized = True
         self._slots.renew(self, exempt=self._is_answering)
 
+    def upload_began(self) -> None:
+        """Record that the handler of an authorized request reads the body itself, and limits the time for that."""
+        self._is_uploading = True
+        self._stop_deadline()
+        self._slots.renew(self, exempt=True)
+
     def request_received(self) -> None:
         """Record that the body is complete. For a refused request, this may follow the response."""
         self._stop_deadline()
@@ -161,12 +170,12 @@ class ConnectionLimiter(asyncio.Transport, asyncio.Protocol):
 
     def request_answered(self) -> None:
         """Record that the handler has returned."""
-        self._is_in_request = self._is_authorized = self._is_answering = False
+        self._is_in_request = self._is_authorized = self._is_answering = self._is_uploading = False
         self._slots.renew(self, exempt=False)
         self._parse_soon()
 
     def _start_deadline(self) -> None:
-        if self._deadline is None and not self._transport.is_closing():
+        if self._deadline is None and not self._is_uploading and not self._transport.is_closing():
             self._deadline = self._loop.call_later(REQUEST_S, self._slots.close_slow, self)
 
     def _stop_deadline(self) -> None:

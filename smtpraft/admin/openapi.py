@@ -27,6 +27,7 @@ TAGS: Final = {
     "kv": "The replicated key-value map.",
     "people": "Users, aliases, bans and lists.",
     "service": "What the nodes share: the document, secrets, DKIM keys, tokens, invitations and backups.",
+    "send": "Sending mail. The listeners of `send.listen` serve it, with `/v1/outcomes` and `/readyz`.",
     "page": "The status page and this description.",
 }
 _ERRORS: Final = {
@@ -49,8 +50,8 @@ _INFO: Final = {
     "description": (
         "Send a request to any node: it is forwarded to the leader if necessary. GET changes nothing. `x-role` is the "
         "role that an operation requires: `read`, `operate` or `machine`. Each includes those before it, and only "
-        "the node's Unix socket grants `machine`. `x-also-roles` says if `helpdesk` or `outcomes` may use it, perhaps "
-        "in part. A POST is refused with "
+        "the node's Unix socket grants `machine`. `x-also-roles` says if `helpdesk`, `outcomes` or `send` may use "
+        "it, perhaps in part. A POST is refused with "
         "400, and changes nothing, if a field is unknown or given twice, if its fields contradict each other, or if "
         "its URL has a parameter that the operation does not list."
     ),
@@ -155,11 +156,17 @@ def _operation(endpoint: Endpoint, tag: str, schemas: _Schemas) -> JsonObject:
     operation: JsonObject = {"operationId": first + "".join(map(str.title, others)), "tags": [tag], "summary": summary}
     if description:
         operation["description"] = description
-    if endpoint.role is AccessRole.NOBODY:
+    others = [role for role, routes in ROUTES.items() if (endpoint.method, endpoint.path) in routes]
+    if endpoint.setting:
+        node = {"default": "localhost", "description": f"A node's name, and the port of `{endpoint.setting}`."}
+        operation["servers"] = [{"url": "https://{node}", "variables": {"node": node}}]
+        operation["security"] = [{"token": []}]
+        operation["x-role"] = others.pop()
+    elif endpoint.role is AccessRole.NOBODY:
         operation["security"] = []
     else:
         operation["x-role"] = endpoint.role.name.lower()
-    if others := [role for role, routes in ROUTES.items() if (endpoint.method, endpoint.path) in routes]:
+    if others:
         operation["x-also-roles"] = others
     if parameters := _parameters(endpoint, schemas):
         operation["parameters"] = parameters
@@ -180,6 +187,8 @@ def _parameters(endpoint: Endpoint, schemas: _Schemas) -> list[JsonObject]:
         }
         for name in _PATH_PARAMETER.findall(endpoint.path)
     ]
+    for name, text in endpoint.fields.items():
+        parameters.append({"name": name, "in": "header", "description": text, "schema": {"type": "string"}})
     for field in msgspec.structs.fields(endpoint.types["query"]) if "query" in endpoint.types else ():
         default = {"default": field.default} if isinstance(field.default, int | str) and field.default != "" else {}
         schema = schemas.of(field.type, **default)
@@ -189,6 +198,9 @@ def _parameters(endpoint: Endpoint, schemas: _Schemas) -> list[JsonObject]:
 
 def _request_body(endpoint: Endpoint, schemas: _Schemas) -> JsonObject:
     """Describe the body. It is required if a field is, or if its annotation has `needs_one_of`."""
+    if endpoint.bodies:
+        content = {media_type: {"schema": schemas.of_body(kind)} for media_type, kind in endpoint.bodies.items()}
+        return {"required": True, "content": content}
     struct = endpoint.types.get("body", EmptyRequest)
     annotated = typing.get_type_hints(endpoint.function, include_extras=True).get("body", struct)
     required = annotated is not struct or any(field.required for field in msgspec.structs.fields(struct))
@@ -204,6 +216,8 @@ def _responses(endpoint: Endpoint, schemas: _Schemas) -> JsonObject:
     responses: dict[int, JsonObject] = {
         status: {"$ref": f"#/components/responses/{_ERRORS[status][0]}"} for status in errors
     }
+    for status, text in endpoint.error_texts.items():
+        responses[status] = {"description": text, "content": {JSON: {"schema": schemas.of(ErrorView)}}}
     for status, bodies in (endpoint.answers or {200: {JSON: endpoint.types["return"]}}).items():
         responses[status] = {
             "description": "Success." if status == 200 else "The check failed.",

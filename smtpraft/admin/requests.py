@@ -118,6 +118,19 @@ async def parse_body(request: web.Request, kind: type[_Request]) -> _Request:
         values = None
     except ConnectionError:  # otherwise aiohttp logs a traceback
         raise ApiError(400, "the connection was closed before the end of the body") from None
+    return _parse_object(values, kind)
+
+
+def parse_json(data: bytes, kind: type[_Request]) -> _Request:
+    """Like `parse_body`, for a body that has been read. The error says where the JSON is invalid."""
+    try:
+        values = _decode(data.decode("utf-8-sig"))
+    except (ValueError, RecursionError) as error:
+        raise ApiError(400, f"the body is not JSON in UTF-8: {error}") from None
+    return _parse_object(values, kind)
+
+
+def _parse_object(values: object, kind: type[_Request]) -> _Request:
     if not isinstance(values, dict):
         raise ApiError(400, "send a JSON object")
     _refuse_unknown_fields(values, _type_info(kind), "")

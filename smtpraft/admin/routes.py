@@ -68,6 +68,8 @@ class Endpoint:
     """The description of each path parameter."""
     errors: tuple[int, ...] = ()
     """Error statuses of this route, besides those that `openapi.py` derives from its method and role."""
+    error_texts: Mapping[int, str] = field(default_factory=dict)
+    """Error statuses that have a meaning of their own on this route, with their descriptions."""
     answers: Mapping[int, Mapping[str, object]] = field(default_factory=dict)
     """For a handler that builds its own response: the body's type, by status and media type."""
     headers: Mapping[str, str] | None = None
@@ -82,6 +84,12 @@ class Endpoint:
     """True if the answer rests on the service settings that the node runs. The request waits for them, or gets 503."""
     uses_log: bool = True
     """False for a POST that proposes nothing, and so works on a node that has not caught up."""
+    bodies: Mapping[str, object] = field(default_factory=dict)
+    """For a POST whose handler reads the body itself: the body's type, by media type."""
+    fields: Mapping[str, str] = field(default_factory=dict)
+    """The description of each header field of the request that the handler reads."""
+    setting: str = ""
+    """For a route that the admin port does not serve: the setting that names its listener."""
 
     @cached_property
     def types(self) -> dict[str, Any]:
@@ -94,6 +102,7 @@ class EndpointOptions(TypedDict, total=False):
 
     parameters: Mapping[str, str]
     errors: tuple[int, ...]
+    error_texts: Mapping[int, str]
     answers: Mapping[int, Mapping[str, object]]
     headers: Mapping[str, str]
     timeout_s: float | None
@@ -101,6 +110,9 @@ class EndpointOptions(TypedDict, total=False):
     body_bytes_max: int
     needs_settings: bool
     uses_log: bool
+    bodies: Mapping[str, object]
+    fields: Mapping[str, str]
+    setting: str
 
 
 def get(path: str, role: AccessRole, **options: Unpack[EndpointOptions]) -> Callable[[_Method], _Method]:
@@ -152,7 +164,7 @@ class Route:
         types, limit = self.endpoint.types, self.endpoint.body_bytes_max
         is_change = self.endpoint.method != "GET"
         query = parse_query(request, types.get("query", EmptyRequest), is_change=is_change)
-        if not is_change:
+        if not is_change or self.endpoint.bodies:
             return query, None
         source = request if limit is None else request.clone(client_max_size=limit)
         return query, await parse_body(source, types.get("body", EmptyRequest))

@@ -64,8 +64,8 @@ class DescriptionHandlers(Handlers):
 
     tag = "page"
 
-    def __init__(self, routes: Sequence[Route]) -> None:
-        self._classes = {type(self), *(type(route.handlers) for route in routes)}
+    def __init__(self, routes: Sequence[Route], others: Sequence[type[Handlers]] = ()) -> None:
+        self._classes = {type(self), *others, *(type(route.handlers) for route in routes)}
         self._document = b""
         self._generating = asyncio.Lock()
 

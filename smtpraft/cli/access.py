@@ -24,8 +24,8 @@ _LINKED_ROLES: Final = ("read", "helpdesk")  # browsers remember a link, so `ope
 
 def add_token(client: ApiClient, arguments: Namespace) -> int:
     """Make a token. Only the token goes to stdout."""
-    if (arguments.role == "outcomes") != bool(arguments.login):
-        raise CommandError(Exit.USAGE, "--role outcomes needs --login LOGIN, and no other role takes it")
+    if (arguments.role in ("outcomes", "send")) != bool(arguments.login):
+        raise CommandError(Exit.USAGE, "the roles outcomes and send need --login LOGIN, and no other role takes it")
     body: Json = {"name": arguments.name, "role": arguments.role, "login": arguments.login or ""}
     if arguments.expires is not None and (expires := expiry_of(arguments.expires, time.time())) is not None:
         body["expires"] = expires

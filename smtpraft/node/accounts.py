@@ -123,7 +123,11 @@ class Accounts:
 
     def lacks_user(self, name: str) -> bool:
         """True if the cluster checks the logins itself, and has no user with this canonical name."""
-        return not self.logins.elsewhere and self.logins.users.get(name) is None
+        return not self.logins.elsewhere and name not in self.logins.users
+
+    def may_send(self, name: str) -> bool:
+        """True unless the login with this canonical name is disabled, or known not to exist."""
+        return name not in self.logins.disabled and not self.lacks_user(name)
 
     def routes(self) -> Sequence[Route]:
         """Return the admin API's routes for users, aliases, bans and lists."""

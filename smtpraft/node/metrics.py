@@ -17,6 +17,7 @@ from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.policy.limits.node import LimitCounts
 from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.runtime.counters import exported
+from smtpraft.sending.server import SendCounts
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.storage.stats import BATCH_BUCKETS, SYNC_BUCKETS_S, WalStats
 
@@ -123,7 +124,7 @@ def lane_view(statistics: SmtpStatistics, delivery: DeliveryMetrics) -> dict[str
     }
 
 
-def declared_metrics(counts: SmtpStatistics | DeliveryMetrics | LimitCounts) -> Iterable[Metric]:
+def declared_metrics(counts: SmtpStatistics | DeliveryMetrics | LimitCounts | SendCounts) -> Iterable[Metric]:
     """Yield the metrics that the fields of `counts` declare."""
     for metric, samples in exported(counts):
         name = f"smtpraft_{metric.name}"

@@ -443,11 +443,20 @@ def _bare_ports(config: Config) -> Iterator[str]:
         if destination.host.isdigit():
             url = f"{destination.transport.value}://"
             yield f"delivery.routes: {url}{destination.host} names no host; write {url}127.0.0.1:{destination.host}"
-    for setting, texts in (("smtp.listen", config.smtp.listen), ("admin.listen", [config.admin.listen])):
-        for text in texts:
-            host, colon, port = text.rpartition("=")[2].partition(":")
-            if colon and host.isdigit():
-                yield f"{setting}: {text!r}: {host} is not a host; write an address, as in 127.0.0.1:{port}"
+    for setting, text in _client_listeners(config):
+        host, colon, port = text.rpartition("=")[2].partition(":")
+        if colon and host.isdigit():
+            yield f"{setting}: {text!r}: {host} is not a host; write an address, as in 127.0.0.1:{port}"
+
+
+def _client_listeners(config: Config) -> list[tuple[str, str]]:
+    """Return each address on which the node listens for clients, after the name of its setting."""
+    listen = {
+        "smtp.listen": config.smtp.listen,
+        "admin.listen": [config.admin.listen],
+        "send.listen": config.send.listen,
+    }
+    return [(setting, text) for setting, texts in listen.items() for text in texts]
 
 
 def _member_problems(config: Config) -> Iterator[str]:
@@ -484,7 +493,7 @@ def _errors_of(check: Callable[..., object], *arguments: object) -> list[str]:
 
 def _listen_problems(config: Config) -> Iterator[str]:
     """Yield an error for each listening address that is used twice."""
-    wanted = [("smtp.listen", text) for text in config.smtp.listen] + [("admin.listen", config.admin.listen)]
+    wanted = _client_listeners(config)
     if config.cluster.peers or config.cluster.join or config.cluster.secret_file:
         wanted.insert(0, ("cluster.listen", config.cluster.listen))
     taken: dict[Address, str] = {}

@@ -206,6 +206,13 @@ def _listener_problems(config: Config) -> Iterator[str]:
                 f"smtp.listen: {text!r} needs a certificate, because logins require TLS; set tls.cert_file, "
                 "or acme.enabled"
             )
+    for text in config.send.listen:
+        try:
+            parse_address(text)
+        except ValueError as error:
+            yield f"send.listen: {error}"
+    if config.send.listen and not config.has_certificate:
+        yield "send.listen needs a certificate, because it speaks only HTTPS; set tls.cert_file, or acme.enabled"
     if not config.has_certificate and (config.tls.key_file or config.tls.more):
         yield "tls.cert_file: is needed for tls.key_file and tls.more"
 

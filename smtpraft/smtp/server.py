@@ -67,6 +67,7 @@ class SmtpServer:
         self.host = SessionHost(settings, services, self._names, counts or LocalCounts())
         self.statistics = self.host.statistics
         self._listeners: list[asyncio.Server] = []
+        self._is_started = False
         self._gates: set[ProxyGate] = set()
         self._tasks = Tasks(log, vital=True)
         self.configure(settings, keys, certificates)
@@ -87,7 +88,7 @@ class SmtpServer:
         self.host.configure(settings, keys, certificates, keeps_filters=keeps_filters)
         self._balancers = [ipaddress.ip_network(text) for text in settings.proxy_protocol]
         self._without_proxy = {name for name in self._names if _is_without_proxy(settings, name)}
-        if self.is_listening and not self.host.draining:
+        if self._is_started and not self.host.draining:
             self.host.start_filters()
 
     async def wait_configured(self) -> bool:
@@ -137,9 +138,15 @@ class SmtpServer:
         except BaseException:
             self._close_listeners()
             raise
+        self._is_started = True
         self.host.start_filters()
         self._tasks.start(self._sweep(), "smtp-timeouts")
-        log.info("listening addresses=%s", ",".join(f"{host}:{port}" for host, port in self.addresses))
+        if self.is_listening:
+            log.info("listening addresses=%s", ",".join(f"{host}:{port}" for host, port in self.addresses))
+
+    async def local_host(self) -> SessionHost:
+        """Return the host for sessions that run in this process. See `SmtpWorkers.local_host`."""
+        return self.host
 
     def session(self, loop: asyncio.AbstractEventLoop) -> SessionProtocol:
         """Return a new session, for a transport to connect to."""

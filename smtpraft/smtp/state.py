@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any, Final, Protocol
 
 from smtpraft.policy.logins.bans import network_of
+from smtpraft.policy.logins.conversation import Logins
 from smtpraft.policy.recipients.lookup import ROLE_ADDRESSES
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.policy.rules.decision import RuleDecision
@@ -123,6 +124,10 @@ class Client:
     """If the client is our own delivery, the mark of the route by which it has come."""
     refused_by = ""
     """The name of the check that has just refused a command. The session clears it when it sends the refusal."""
+    logins: Logins | None = None
+    """If set, it checks this client's login, in place of the server's backend."""
+    added_bytes = 0
+    """The bytes of the next message that the node has written for this client. They do not count towards its size."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, address: IpAddress | None, rights: Rights) -> None:
         self.loop = loop

@@ -29,6 +29,8 @@ from functools import partial
 from time import monotonic
 from typing import Final, Protocol
 
+import msgspec
+
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import SmtpRaftError
 from smtpraft.protocols.dkim.keys import DkimKey
@@ -38,6 +40,7 @@ from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.runtime.link import Link
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.gate import GateView
+from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.server import SmtpServer, listener_name
 from smtpraft.smtp.services import Services
@@ -300,6 +303,7 @@ class SmtpWorkers:
         self._gate = GateView()
         self._sockets: Listeners = [(listener_name(listening), listening) for listening in sockets]
         self._slots: list[_Slot] = []
+        self._local: SmtpServer | None = None  # has no listener: see `local_host`
         self._supervisors = Tasks(log, vital=True, on_failure=lambda _, error: parts.on_failure(error))
         self._polling = contextlib.ExitStack()
         self._listeners: list[Listeners] = []
@@ -318,15 +322,15 @@ class SmtpWorkers:
     @property
     def statistics(self) -> SmtpStatistics:
         """The sum of the counts of all workers, including exited ones. It is up to a quarter of a second old."""
-        if self._merged is None or any(slot.server for slot in self._slots):  # a server in this process sends no report
+        if self._merged is None or self._servers_here():  # a server in this process sends no report
             names = [name for name, _ in self._sockets] or self.settings.listen
             self._merged = merged = SmtpStatistics.for_listeners(names)
             for slot in self._slots:
                 merged.add(slot.ended)
                 if slot.link is not None and slot.link.report is not None:
                     merged.add(slot.link.report)
-                if slot.server is not None:
-                    merged.add(slot.server.statistics)
+            for server in self._servers_here():
+                merged.add(server.statistics)
         return self._merged
 
     @property
@@ -418,6 +422,18 @@ class SmtpWorkers:
         for server in self._servers_here():
             server.configure(share(settings, settings.workers), self._keys, certificates, keeps_filters=keeps_filters)
 
+    async def local_host(self) -> SessionHost:
+        """Start a server without listeners in this process, and return its host. Call it once, after `start`.
+
+        It has a memory budget and a filter process of its own, like a further worker.
+        """
+        settings = msgspec.structs.replace(share(self.settings, self.settings.workers), listen=[])
+        self._local = server = SmtpServer(settings, self.services, keys=self._keys, certificates=self._certificates)
+        server.use_gate(self._gate)
+        server.use_member_domains(self._member_domains)
+        await server.start()
+        return server.host
+
     async def wait_configured(self) -> bool:
         """Wait until all workers use the newest settings and gate. Return False if one does not say so in time."""
         try:
@@ -499,7 +515,7 @@ class SmtpWorkers:
         self.uploads_bytes_max = max(self.uploads_bytes_max, self.share_bytes + self.settings.max_message_bytes)
 
     def _servers_here(self) -> list[SmtpServer]:
-        return [slot.server for slot in self._slots if slot.server is not None]
+        return list(filter(None, [self._local, *(slot.server for slot in self._slots)]))
 
     async def _supervise(self, slot: _Slot) -> None:
         """Run a worker and restart it whenever it exits, until the node stops or it can no longer be started."""

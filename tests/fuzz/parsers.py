@@ -62,6 +62,8 @@ from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Found, Kind
 from smtpraft.protocols.mail import lineends, mailbox, mending
 from smtpraft.protocols.tls.certificate import public_key
+from smtpraft.sending.compose import ADDRESS_CHARS_MAX, FIELD_CHARS_MAX, SizeLimits
+from smtpraft.sending.compose import compose as compose_json
 from smtpraft.smtp import command, trace
 from smtpraft.smtp.checks.idempotency import fingerprint_of
 from smtpraft.smtp.chunks import Chunks
@@ -92,6 +94,14 @@ def _text(data: bytes) -> str:
 
 def _segments(data: bytes) -> list[bytes]:
     return [data[at : at + SEGMENT_BYTES] for at in range(0, len(data), SEGMENT_BYTES)]
+
+
+def _letters(*fields: str) -> tuple[bytes, ...]:
+    return _each(*(f'{{"from": "a@b", "to": "a@b", {each}}}' for each in fields))
+
+
+def _composed(body: bytes) -> None:
+    list(compose_json(SizeLimits(1 << 30, 3000), [body]))
 
 
 def _shown_to_a_milter(content: bytes) -> None:
@@ -643,6 +653,34 @@ PARSERS: Final[dict[str, Parser]] = {
         _each("…", "/…/", "A: …", "…@b", "550 …"),
         (*_ADDRESS, *_each("(", ")", "a*", "a|", "(?-i)", "\\1", "1")),
         prepare=_text,
+    ),
+    # ---- sending by HTTP ----
+    "send-field": Parser(
+        _composed,
+        FIELD_CHARS_MAX,
+        _letters('"subject": "…"', '"headers": {"A": "…"}'),
+        (LETTER, *_each("a", "a ", " ", "ü", "ü ", "=?", ";", "\\t", '\\"')),
+    ),
+    "send-address": Parser(
+        _composed,
+        ADDRESS_CHARS_MAX,
+        _letters('"cc": "… <a@b>"', '"cc": "…@b"', '"cc": "a@…"'),
+        (*_UNICODE, *_each("a", "a.", " ", "@", "<", '\\"', "\\\\")),
+    ),
+    "send-lists": Parser(
+        _composed,
+        20_000,
+        _letters('"cc": […"a@b"]', '"attachments": […{"filename": "a", "content": ""}]', '"text": …'),
+        (
+            *_each('"a@b",', '"ü <a@ü>",', "[", "{", '"', "\\", "1"),
+            b'{"filename": "%b", "content": ""},' % (b"a" * 200),
+        ),
+    ),
+    "send-content": Parser(
+        _composed,
+        MESSAGE_BYTES,
+        _letters('"text": "…"', '"html": "…", "text": "a"', '"attachments": [{"filename": "a", "content": "…"}]'),
+        (LETTER, *_each("a", "AAAA", " ", "=", ".", "ü", "\\n", "\\r", " \\n", "a" * 998 + "\\n", "\\u00fc")),
     ),
     # ---- the port for ACME challenges ----
     "acme-request": Parser(

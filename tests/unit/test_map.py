@@ -19,7 +19,7 @@ ROWS: Final = (
     ("setup", "tools"),
     ("node",),
     ("dnscheck",),
-    ("settings", "workers"),
+    ("settings", "workers", "sending"),
     ("smtp", "delivery", "admin"),
     ("policy", "control", "acme"),
     ("spool",),
@@ -46,13 +46,13 @@ ONLY: Final = {
     **dict.fromkeys(("types", "errors", "features", "compiled"), ()),
 }
 """Parts that may import less than their row allows."""
-_NODE: Final = ("node", "dnscheck", "settings", "workers", "acme", "smtp")
+_NODE: Final = ("node", "dnscheck", "settings", "workers", "sending", "acme", "smtp")
 NEVER: Final = {
     "delivery": ("policy", "control"),
     "smtp": ("control",),
     "admin": ("policy.filters", "policy.limits"),
     # Filters run in a process of their own.
-    **dict.fromkeys(("node", "dnscheck", "settings", "workers"), ("policy.filters",)),
+    **dict.fromkeys(("node", "dnscheck", "settings", "workers", "sending"), ("policy.filters",)),
     "acme": ("spool",),
     "tools.bench": (*_NODE, "delivery", "tools.simulator"),  # both use a node from outside
     "tools.demo": (*_NODE, "spool", "tools.simulator", "tools.bench"),

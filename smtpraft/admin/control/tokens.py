@@ -10,12 +10,13 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from smtpraft.admin.answers import ApiError
-from smtpraft.admin.caller import OUTCOMES, caller_of
+from smtpraft.admin.caller import LOGIN_ROLES, SEND, caller_of
 from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.tracing.search import TEXT_CHARS_MAX, FilterView
 from smtpraft.admin.views import Time, doc
 from smtpraft.control.named_tokens import NamedToken, NamedTokens, shown_expiry, token_name
+from smtpraft.features import Feature, too_early
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import Records
 
@@ -23,7 +24,7 @@ _LAST_DAY_S: Final = 253_402_214_400  # 9999-12-31; a time in milliseconds is be
 
 _Expires = Annotated[float | None, doc("When the token stops working, in seconds since 1970; null for never.")]
 _Name = Annotated[str, Meta(examples=["ann"]), FieldRule("send $name, the name of a token", after=token_name)]
-_Login = Annotated[str, doc("With the role `outcomes`: the login whose events the token sees. Otherwise empty.")]
+_Login = Annotated[str, doc("With the roles `outcomes` and `send`: the token's login. Otherwise empty.")]
 
 
 class TokenRequest(Struct):
@@ -36,7 +37,8 @@ class AddTokenRequest(TokenRequest):
     """A new token."""
 
     role: Annotated[
-        Literal["read", "helpdesk", "operate", "outcomes"], FieldRule("$name is read, helpdesk, operate or outcomes")
+        Literal["read", "helpdesk", "operate", "outcomes", "send"],
+        FieldRule("$name is read, helpdesk, operate, outcomes or send"),
     ]
     login: Annotated[_Login, Meta(max_length=TEXT_CHARS_MAX)] = ""
     expires: Annotated[
@@ -50,7 +52,7 @@ class WhoView(Struct):
     """A client and its role."""
 
     name: Annotated[str, doc("The name of its token. Empty for any other credential.")]
-    role: Annotated[str, doc("`read`, `helpdesk`, `operate` or `outcomes`.")]
+    role: Annotated[str, doc("`read`, `helpdesk`, `operate`, `outcomes` or `send`.")]
     login: _Login
 
 
@@ -96,6 +98,7 @@ class TokenHandlers(Handlers):
     """True if this node's API asks for no credentials."""
     lacks_user: Callable[[str], bool]
     """True if nobody has this login. False if the cluster cannot know, because another server checks the logins."""
+    level: Callable[[], int]
 
     @get("/v1/whoami", AccessRole.READ, tag="page")
     async def who_am_i(self, request: web.Request) -> WhoView:
@@ -118,8 +121,10 @@ class TokenHandlers(Handlers):
     async def add_token(self, body: AddTokenRequest) -> NewTokenView:
         """Make a named token that works on all nodes. It replaces an expired token of that name."""
         login = FilterView(user=body.login).mail_query(()).user
-        if bool(login) != (body.role == OUTCOMES):
-            raise ApiError(400, "the role outcomes needs a login, and no other role takes one")
+        if bool(login) != (body.role in LOGIN_ROLES):
+            raise ApiError(400, "the roles outcomes and send need a login, and no other role takes one")
+        if body.role == SEND and self.level() < Feature.SEND_TOKENS:
+            raise ApiError(409, too_early("the role send", Feature.SEND_TOKENS))
         if body.expires is not None and body.expires <= self.tokens.now():
             raise ApiError(400, f"the expiry {shown_expiry(body.expires)} has passed: name a later time")
         if self.is_open():

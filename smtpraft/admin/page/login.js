@@ -5,7 +5,7 @@ const ROLES = ["read", "helpdesk", "operate"];  // on this page, each may do wha
 const TOKEN_KEY = "smtpraft-token";
 const NOT_ACCEPTED = "This node does not accept that token. It may be mistyped, or revoked.";
 const EXPIRED_TOKEN = "That token has expired. Ask for a new one.";
-const ONLY_OUTCOMES = "That token has the role outcomes. It is for a program, and cannot use this page.";
+const OF_A_PROGRAM = "That token has the role outcomes or send. It is for a program, and cannot use this page.";
 
 let token = sessionStorage.getItem(TOKEN_KEY) || "";
 let caller = null;  // the answer of /v1/whoami; null while a token is needed
@@ -33,7 +33,7 @@ function takeLoginLink(hash) {
 
 // Takes the answer of /v1/whoami. False if this caller cannot use the page.
 function takeCaller(found) {
-  if (!ROLES.includes(found.role)) { askForToken(ONLY_OUTCOMES); return false; }
+  if (!ROLES.includes(found.role)) { askForToken(OF_A_PROGRAM); return false; }
   if (drawnRole && drawnRole !== found.role) location.reload();  // nothing of the other role may stay on the page
   const isNew = !caller;
   caller = found;
@@ -79,7 +79,7 @@ async function logIn() {
 async function problemWith(given) {
   try {
     const answer = await fetch("/v1/whoami", { headers: { Authorization: `Bearer ${given}` }, cache: "no-store" }), found = await answer.json();
-    if (answer.ok) return ROLES.includes(found.role) ? "" : ONLY_OUTCOMES;
+    if (answer.ok) return ROLES.includes(found.role) ? "" : OF_A_PROGRAM;
     if (found.code === "token-expired") return EXPIRED_TOKEN;
     return answer.status === 401 ? NOT_ACCEPTED : errorOf({ ...found, status: answer.status });
   } catch { return "This node does not answer."; }

@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from smtpraft.admin.answers import ApiError, stream, to_json
-from smtpraft.admin.caller import OUTCOMES, caller_of
+from smtpraft.admin.caller import LOGIN_ROLES, caller_of
 from smtpraft.admin.requests import FieldRule
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.search import TEXT_CHARS_MAX, FilterView
@@ -32,7 +32,7 @@ from smtpraft.spool.types import id_of_number
 
 WAIT_S_MAX: Final = 60
 WAITING_READERS_MAX: Final = 64
-WAITING_PER_TOKEN_MAX: Final = 4  # with the role `outcomes`, so that one program cannot keep the others out
+WAITING_PER_TOKEN_MAX: Final = 4  # with a login, so that one program cannot keep the others out
 BEAT_S: Final = 0.5
 """Waiting readers look at the log together, this often. So they share one read, and busy mail does not hurry them."""
 _EARLY_S: Final = 0.01  # a timer may fire a little before its time
@@ -109,18 +109,19 @@ class OutcomeHandlers(Handlers):
         self._to_wall_ms = to_wall_ms
         self._is_draining = is_draining
         self.waiting: Counter[str] = Counter()
-        """The number of waiting readers: by the token's name with the role `outcomes`, and otherwise under ""."""
+        """The number of waiting readers: by the token's name if that has a login, and otherwise under ""."""
 
     @get("/v1/outcomes", AccessRole.READ, answers={200: {JSON: OutcomesView}}, errors=(410,), timeout_s=None)
     async def list_outcomes(self, request: web.Request, query: OutcomesQuery) -> web.StreamResponse:
         """List the results of deliveries after a cursor, oldest first, or wait for the next ones.
 
-        After a 503, send the same cursor again, to any node. The role `outcomes` gets only the events of its login,
-        and never a hidden copy. What may be another login's event, or a hidden copy, is left out too, and sets `gap`.
+        After a 503, send the same cursor again, to any node. The roles `outcomes` and `send` get only the events of
+        their login, and never a hidden copy. What may be another login's event, or a hidden copy, is left out too, and
+        sets `gap`.
         """
         wanted = FilterView(sender=query.sender, user=query.user).mail_query(())
         caller, reader = caller_of(request), ""
-        if caller.role == OUTCOMES:
+        if caller.role in LOGIN_ROLES:
             if wanted.user not in ("", caller.login):
                 raise ApiError(403, f"this token sees only the events of {caller.login}")
             wanted, reader = replace(wanted, user=caller.login), caller.name
@@ -161,7 +162,7 @@ class OutcomeHandlers(Handlers):
             if query.wait and not is_behind:
                 since = max(began, await self._wait_news(request, after or 0, began + query.wait) - _EARLY_S)
             page = await self._feed.read(after, query.limit, since)
-            if caller_of(request).role == OUTCOMES:
+            if caller_of(request).role in LOGIN_ROLES:
                 page = _for_the_sender(page, wanted)
             pieces = await self._encode(page.events, wanted)
             patience_s = max(query.wait, SKIP_S) if page.has_more else query.wait

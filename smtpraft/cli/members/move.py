@@ -46,7 +46,7 @@ from smtpraft.setup.provision.records import print_records
 
 _ADDRESS_SETTINGS: Final = (
     *("cluster.listen", "cluster.advertise", "admin.listen", "smtp.listen", "smtp.proxy_listeners", "acme.listen"),
-    *("delivery.source_address", "delivery.inet"),
+    *("send.listen", "delivery.source_address", "delivery.inet"),
 )
 _NETWORK: Final = re.compile(r"(?<![\w.])(?:\d{1,3}(?:\.\d{1,3}){3}|[0-9a-f]{0,4}(?::[0-9a-f]{0,4}){2,7})(?:/\d{1,3})?")
 _LINES_SHOWN: Final = 10

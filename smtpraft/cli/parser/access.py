@@ -16,18 +16,19 @@ def token(commands: Commands) -> None:
         slow_remote(15.0),
         details="Run it on a node, as root. The roles: read sees the status, metrics and envelopes; helpdesk also "
         "releases mail and blocks senders; operate also reads mail and changes settings; outcomes reads the feed of "
-        "one login.",
+        "one login; send also sends mail by HTTP as that login.",
         examples=[
             "smtpraft token add ann --role helpdesk",
             "smtpraft token add auditor --role read --expires 30d",
             "smtpraft token add prometheus --role read",
             "smtpraft token add shop --role outcomes --login shop@example.org",
+            "smtpraft token add shop --role send --login shop@example.org",
         ],
     ).add_argument
     add("name", metavar="NAME", type=named, help="who gets it; the record of changes shows this name")
-    roles = ("read", "helpdesk", "operate", "outcomes")
-    add("--role", metavar="ROLE", choices=roles, required=True, help="read, helpdesk, operate or outcomes")
-    add("--login", metavar="LOGIN", type=named, help="with the role outcomes: the login whose events it sees")
+    roles = ("read", "helpdesk", "operate", "outcomes", "send")
+    add("--role", metavar="ROLE", choices=roles, required=True, help="read, helpdesk, operate, outcomes or send")
+    add("--login", metavar="LOGIN", type=named, help="with the roles outcomes and send: the login for which it acts")
     add("--expires", metavar="WHEN", help="it stops working after 12h, 30d, 1y, …, or at a date: 2030-12-24 (never)")
     actions.add("list", "cli.access:list_tokens", "list the tokens", remote, examples=["smtpraft token list"])
     actions.add(

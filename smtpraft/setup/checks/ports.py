@@ -30,6 +30,7 @@ from smtpraft.runtime.addresses import Address, parse_address
 
 TIMEOUTS: Final = Timeouts(connect_s=5.0, command_s=8.0)
 HTTP_PORT: Final = 80  # RFC 8555 §8.3: an authority asks no other port
+HTTPS_PORT: Final = 443
 
 
 class _Service(NamedTuple):
@@ -39,17 +40,22 @@ class _Service(NamedTuple):
     ports: tuple[int, ...]
     """One of them must answer: a router may forward the well-known port to the listener's."""
     role: ListenerRole | None
-    """None for the HTTP challenges of ACME."""
+    """None for HTTP, where only a connection is tried."""
+    setting: str = "smtp.listen"
 
 
 async def listener_findings(config: Config, *, is_running: bool) -> list[CheckFinding]:
     """Check that this node's listeners are open or, if it does not run, that no other program has their ports."""
-    addresses = [address for text in config.smtp.listen if (address := parse_listener(text).address).port]
+    listen = {"smtp.listen": config.smtp.listen, "send.listen": config.send.listen}
+    settings = {parse_listener(text).address: setting for setting, texts in listen.items() for text in texts}
+    addresses = [address for address in settings if address.port]
     failures = await asyncio.gather(*(_connect(parse_address(dialled(str(address)))) for address in addresses))
     found = []
     for address, failure in zip(addresses, failures, strict=True):
         if is_running and failure:
-            found.append(critical(f"smtp.listen has {address}, which is not open ({failure}); restart the node"))
+            found.append(
+                critical(f"{settings[address]} has {address}, which is not open ({failure}); restart the node")
+            )
         elif not is_running and not failure:
             found.append(
                 critical(
@@ -113,8 +119,11 @@ def _services(config: Config, survey: DnsSurvey) -> Iterator[_Service]:
     for port, role in roles:
         if role.takes_logins:
             yield _Service("mail programs", tuple(dict.fromkeys((port, well_known[role]))), role)
+    for port in dict.fromkeys(each.port for each in map(parse_address, config.send.listen) if not each.is_loopback):
+        if survey.addresses and port:
+            yield _Service("mail by HTTP", tuple(dict.fromkeys((port, HTTPS_PORT))), None, "send.listen")
     if config.acme.enabled:
-        yield _Service("ACME challenges", (HTTP_PORT,), None)
+        yield _Service("ACME challenges", (HTTP_PORT,), None, "acme.listen")
 
 
 class _Probe(NamedTuple):
@@ -183,8 +192,7 @@ class _Probe(NamedTuple):
                 f"{about}: {why}, but many routers (NAT) do not let a machine reach its own public address; run this "
                 "check on another node"
             )
-        setting = "smtp.listen" if self.service.role else "acme.listen"
-        remedy = f"open the port in the firewall, and check {setting} of {', '.join(self.host.nodes)}"
+        remedy = f"open the port in the firewall, and check {self.service.setting} of {', '.join(self.host.nodes)}"
         if not self.host.known_as:
             remedy += ", or correct the address in DNS if the node has moved"
         if why == "timed out" and self.service.role is ListenerRole.MX:

@@ -129,7 +129,9 @@ def conflicts(files: dict[Path, bytes]) -> Iterator[str]:
 
 def port_problems(config: Config) -> Iterator[str]:
     """Yield an error for each port on which another program listens."""
-    listeners = [parse_listener(text).address for text in (*config.smtp.listen, config.admin.listen)]
+    listeners = [
+        parse_listener(text).address for text in (*config.smtp.listen, *config.send.listen, config.admin.listen)
+    ]
     for port in dict.fromkeys(each.port for each in (*listeners, parse_address(config.cluster.listen)) if _taken(each)):
         example = ", as in `systemctl disable --now postfix` or `exim4`" if port == 25 else ""
         yield f"port {port} is in use; `ss -ltnp sport = :{port}` names the program. Stop it{example}"

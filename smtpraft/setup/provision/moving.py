@@ -76,7 +76,8 @@ def moved(settings: Mapping[str, object], node: PlannedNode, kept: Collection[st
     new = {name: value for name, value in settings.items() if name != "cluster.advertise"}
     new |= cluster_addresses(node, parse_address(old.cluster.listen).port)
     new |= {"smtp.hostname": node.hostname, "admin.listen": _listener(old.admin.listen, node, kept)}
-    for name, texts in (("smtp.listen", old.smtp.listen), ("smtp.proxy_listeners", old.smtp.proxy_listeners)):
+    smtp = {"smtp.listen": old.smtp.listen, "smtp.proxy_listeners": old.smtp.proxy_listeners}
+    for name, texts in (smtp | {"send.listen": old.send.listen}).items():
         listeners = [_listener(text, node, kept) for text in texts]
         if any(":" in address for address in node.public) and not any("[" in text for text in old.smtp.listen):
             listeners += [re.sub(r"(^|=)0\.0\.0\.0:", r"\1[::]:", text) for text in listeners]  # it gets an AAAA record
@@ -89,7 +90,8 @@ def moved(settings: Mapping[str, object], node: PlannedNode, kept: Collection[st
 
 def hosts_of(config: Config) -> set[str]:
     """Return the IP addresses of its machine that a node's settings name."""
-    listeners = (*config.smtp.listen, config.admin.listen, config.cluster.listen, config.cluster.advertise)
+    listeners = [*config.smtp.listen, *config.send.listen, config.admin.listen]
+    listeners += [config.cluster.listen, config.cluster.advertise]
     hosts = {*config.delivery.source_address, *(parse_listener(text).address.host for text in listeners if text)}
     return {host for host in hosts if (address := ip_address_in(host)) is not None and not address.is_unspecified}
 
@@ -107,6 +109,8 @@ def on_loopback(settings: Mapping[str, object], node: PlannedNode) -> dict[str, 
     new = {name: value for name, value in settings.items() if name != "delivery.source_address"}
     new["smtp.listen"] = list(dict.fromkeys(_listener(text, node) for text in config.smtp.listen))
     new["admin.listen"] = _listener(config.admin.listen, node)
+    if config.send.listen:
+        new["send.listen"] = list(dict.fromkeys(_listener(text, node) for text in config.send.listen))
     if config.acme.enabled:
         new["acme.listen"] = [_listener((config.acme.listen or ["0.0.0.0:80"])[0], node)]
     return new

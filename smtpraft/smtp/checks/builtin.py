@@ -58,7 +58,7 @@ class LoginCheck(SmtpCheck):
         return self.message(client, envelope)
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
-        logins = self.services.people.logins
+        logins = client.logins or self.services.people.logins
         assert logins is not None, "the client has logged in"
         return after_lookup(partial(logins.is_valid, client.user, client.credential), self._verdict)
 

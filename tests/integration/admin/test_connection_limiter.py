@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 
 from smtpraft.admin import connection_limiter as limiter
-from smtpraft.admin import server
+from smtpraft.admin import http_server as server
 from smtpraft.config import AdminSettings
 from smtpraft.node.daemon import Daemon
 from smtpraft.runtime.turns import LoopBudget
@@ -67,7 +67,7 @@ async def wait_closed(reader: asyncio.StreamReader) -> None:
 
 @pytest.fixture(params=["plain", "tls"])
 async def port(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
-    monkeypatch.setattr(limiter, "connections_max", lambda: SLOTS)
+    monkeypatch.setattr(limiter, "connections_max", lambda _: SLOTS)
     monkeypatch.setattr(limiter, "REQUEST_S", 3600.0)
     context = None
     if request.param == "tls":
@@ -196,7 +196,7 @@ async def test_a_client_certificate_gives_its_role(
 async def test_the_address_with_the_most_connections_makes_room_and_the_log_says_so_rarely(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(limiter, "connections_max", lambda: SLOTS)
+    monkeypatch.setattr(limiter, "connections_max", lambda _: SLOTS)
     slots = limiter.Slots()
 
     def connect(client: str) -> FakeTransport:

@@ -57,6 +57,7 @@ async def test_each_role_reaches_its_routes_and_no_other(tmp_path: Path, monkeyp
             await it.token("b", "helpdesk"): public | HELPDESK,
             await it.token("c", "operate"): up_to(AccessRole.OPERATE),
             await it.token("d", "outcomes"): public | OUTCOMES,
+            await it.token("e", "send", login="shop@example.org"): public | OUTCOMES,
             ADMIN: up_to(AccessRole.OPERATE),
             f"b.{'0' * 64}": public,
         }
@@ -71,7 +72,7 @@ async def test_each_role_reaches_its_routes_and_no_other(tmp_path: Path, monkeyp
                 assert set(statuses.values()) == {406, 401 if routes is public else 403}
 
 
-@pytest.mark.parametrize("role", ["helpdesk", "outcomes"])
+@pytest.mark.parametrize("role", ["helpdesk", "outcomes", "send"])
 def test_a_new_route_is_denied(role: str) -> None:
     caller = Caller(token=NamedToken("ann", role, "", 0.0, b""))
     assert not caller.may(AccessRole.READ, ("GET", "/v1/new"))

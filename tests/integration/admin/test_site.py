@@ -12,6 +12,7 @@ import aiohttp
 from smtpraft.admin.events import feed as feeds
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.openapi import all_handlers, describe
+from smtpraft.sending.messages import MessageHandlers
 from smtpraft.spool.types import Changes, Envelope, id_of_entry
 from tests.rig.cluster.daemon import daemon
 from tests.rig.waiting import LIMIT_S, until
@@ -152,9 +153,10 @@ async def test_a_slow_event_reader_is_notified_and_disconnected(tmp_path: Path) 
 async def test_the_description_has_every_route_and_no_other(tmp_path: Path) -> None:
     """A node serves the same description as the documentation's site, which is generated without a node."""
     async with daemon(tmp_path) as (node, session), session.get("/openapi.json") as answer:
-        assert await answer.read() == describe(all_handlers())
+        assert await answer.read() == describe([*all_handlers(), MessageHandlers])
         paths = (await answer.json())["paths"]
         served = [(method.lower(), path) for method, path in node.admin.routes() if method != "HEAD"]
+        served.append(("post", "/v1/messages"))  # on listeners of its own
         assert sorted(served) == sorted((method, path) for path, methods in paths.items() for method in methods)
 
 

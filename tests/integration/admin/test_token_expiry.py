@@ -10,7 +10,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from smtpraft.admin import server
+from smtpraft.admin import http_server
 from smtpraft.cli.access import expiry_of
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.control.named_tokens import NamedTokens
@@ -74,7 +74,7 @@ async def test_an_expired_token_is_refused_at_any_level_and_says_why(
 async def test_an_expiry_ends_the_open_requests_of_that_token_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(server, "EXPIRY_CHECK_S", 0.01)
+    monkeypatch.setattr(http_server, "EXPIRY_CHECK_S", 0.01)
     async with site(tmp_path) as it:
         (file := tmp_path / "token").write_text(await it.token("ann", "read", expires=END))
         shop, bob = await it.token("shop", "outcomes", expires=END), await it.token("bob", "read", expires=END + 1)

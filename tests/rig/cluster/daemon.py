@@ -23,6 +23,7 @@ from smtpraft.config import (
 )
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.systemd import ServiceManager
+from smtpraft.protocols.tls.certificates import Certificates
 from tests.rig.logging_kept import logging_as_it_was
 from tests.rig.waiting import until
 
@@ -48,10 +49,10 @@ async def daemon(
 
 @contextlib.asynccontextmanager
 async def started(
-    config: Config, secret: bytes | None = None, token: bytes = b""
+    config: Config, secret: bytes | None = None, token: bytes = b"", certificates: Certificates | None = None
 ) -> AsyncIterator[tuple[Daemon, aiohttp.ClientSession]]:
     """Run a node and a client of its API. Do not wait for a majority."""
-    node = Daemon(config, secret, token, manager=ServiceManager({}))
+    node = Daemon(config, secret, token, manager=ServiceManager({}), certificates=certificates)
     node._build()
     async with contextlib.AsyncExitStack() as parts:
         parts.enter_context(logging_as_it_was())

@@ -1,0 +1,82 @@
+"""Reads the body of a request into memory that the SMTP sessions' budget lends.
+
+Memory is taken as bytes arrive, so an announced length reserves nothing. A client must keep up `BYTES_PER_S_MIN`, and
+cannot save more than `SILENCE_S` for later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Final
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.connection_limiter import ConnectionLimiter
+from smtpraft.smtp.connection import MEMORY_WAIT_S
+from smtpraft.smtp.memory import Loan, MemoryBudget
+
+SILENCE_S: Final = 10.0
+BYTES_PER_S_MIN: Final = 4096
+BLOCK_BYTES: Final = 64 * 1024  # smaller pieces are gathered, because each object has an overhead
+
+
+async def read_body(
+    request: web.Request, memory: MemoryBudget, loan: Loan, bytes_max: int, too_large: str
+) -> deque[bytes]:
+    """Return the body in blocks, of which only the last is below `BLOCK_BYTES`. The caller releases `loan`.
+
+    Raises:
+        ApiError: 413 with the text `too_large`; 408 for a slow client; 503 for lack of memory; 400.
+    """
+    loan.expected_bytes = request.content_length or 0
+    if loan.expected_bytes > bytes_max:
+        raise ApiError(413, too_large, "too-large")
+    content, loop = request.content, asyncio.get_running_loop()
+    if isinstance(request.transport, ConnectionLimiter):
+        request.transport.upload_began()
+    blocks: deque[bytes] = deque()
+    block = bytearray()
+    left_s = SILENCE_S
+    while not content.at_eof():
+        began = loop.time()
+        piece = await _next_piece(request, left_s)
+        left_s = min(SILENCE_S, left_s - (loop.time() - began) + len(piece) / BYTES_PER_S_MIN)
+        if loan.size_bytes + len(piece) > bytes_max:
+            raise ApiError(413, too_large, "too-large")
+        if not memory.try_take(loan, len(piece)):
+            await _wait_for_memory(memory, loan, len(piece))
+        block += piece
+        if len(block) >= BLOCK_BYTES:
+            blocks.append(bytes(block))
+            block.clear()
+    if block:
+        blocks.append(bytes(block))
+    return blocks
+
+
+async def _next_piece(request: web.Request, wait_s: float) -> bytes:
+    try:
+        if piece := request.content.read_nowait():
+            return piece
+        async with asyncio.timeout(wait_s):
+            return await request.content.readany()
+    except TimeoutError:
+        raise ApiError(408, "the body of the request did not arrive in time") from None
+    except (ConnectionError, HttpProcessingError, web.RequestPayloadError):
+        raise ApiError(400, "the body is incomplete") from None
+
+
+async def _wait_for_memory(memory: MemoryBudget, loan: Loan, size_bytes: int) -> None:
+    granted = asyncio.Event()
+    pending = memory.request(loan, size_bytes, granted.set)
+    try:
+        async with asyncio.timeout(MEMORY_WAIT_S):
+            await granted.wait()
+    except TimeoutError:
+        raise ApiError(503, "this node has no memory for the message now: use another node", "deferred") from None
+    finally:
+        if not granted.is_set():
+            memory.withdraw(pending)

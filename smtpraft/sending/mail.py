@@ -1,0 +1,117 @@
+"""Makes the message and the envelope of a request: from its JSON, or from a whole message and its header fields."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+from urllib.parse import unquote
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET
+
+from smtpraft.admin.answers import ApiError
+from smtpraft.protocols.mail.addresslist import mailbox
+from smtpraft.protocols.mail.mailbox import split
+from smtpraft.protocols.mail.repeatkey import KEY_BYTES_MAX
+from smtpraft.runtime.sandbox import Sandbox, StepFailed, StepKilled
+from smtpraft.sending.compose import ADDRESS_CHARS_MAX, Composed, SizeLimits, compose
+from smtpraft.smtp.completion import header_start
+from smtpraft.smtp.local import LocalMail
+
+log = logging.getLogger(__name__)
+
+ON_THREAD_BYTES_MAX: Final = 256 * 1024
+"""A larger JSON body goes to a child process: parsing it is one call that holds the interpreter's lock."""
+_KEY: Final = re.compile(rf"[ -~]{{1,{KEY_BYTES_MAX}}}")
+_ADDRESSES_PER_TURN: Final = 50
+
+_decode_composed: Final = msgspec.json.Decoder(Composed).decode
+
+
+class Composer:
+    """Composes messages off the event loop."""
+
+    def __init__(self, sandbox: Sandbox) -> None:
+        self._sandbox = sandbox
+        self._thread = ThreadPoolExecutor(1, "smtpraft-compose")  # more would only take the lock from the loop
+
+    def close(self) -> None:
+        """End the thread."""
+        self._thread.shutdown(wait=False, cancel_futures=True)
+
+    async def compose(self, body: deque[bytes], limits: SizeLimits) -> LocalMail:
+        """Return the message that a JSON body describes. It empties `body`. Raises ApiError."""
+        blocks = list(body)
+        body.clear()
+        if sum(map(len, blocks)) <= ON_THREAD_BYTES_MAX:
+            result = await asyncio.get_running_loop().run_in_executor(self._thread, deque, compose(limits, blocks))
+        else:
+            result = deque(await self._in_child(blocks, limits))
+        head = b""
+        while b"\n" not in head:
+            head += result.popleft()
+        line, _, start = head.partition(b"\n")
+        if start:
+            result.appendleft(start)
+        composed = _decode_composed(line)
+        if composed.error is not None:
+            status, text, code = composed.error
+            raise ApiError(status, text, code or UNSET)
+        return LocalMail(composed.sender, composed.recipients, result, is_utf8=composed.is_utf8)
+
+    async def _in_child(self, blocks: list[bytes], limits: SizeLimits) -> list[bytes]:
+        try:
+            return await self._sandbox.run(compose, limits, blocks)
+        except StepKilled:
+            raise ApiError(503, "this node has no memory for the message now: use another node", "deferred") from None
+        except StepFailed as error:
+            log.warning("a message was not composed reason=%r details=%r", str(error), error.details)
+            raise ApiError(413, "composing this message takes too much time or memory", "too-large") from None
+
+
+async def envelope_of(request: web.Request, limits: SizeLimits) -> tuple[str, list[str]]:
+    """Return the sender and the recipients of a whole message. Raises ApiError."""
+    senders = request.headers.getall("Mail-From", [])
+    items = ",".join(request.headers.getall("Rcpt-To", [])).split(",", limits.recipient_count)
+    limits.check_recipients(len(items))
+    recipients = []
+    for number, item in enumerate(filter(str.strip, items), 1):
+        recipients.append(_address("Rcpt-To", item))
+        if not number % _ADDRESSES_PER_TURN:
+            await asyncio.sleep(0)
+    if len(senders) != 1 or not recipients:
+        raise ApiError(400, "a whole message needs its envelope in the request's header: one Mail-From, and Rcpt-To")
+    return "" if senders[0] in ("", "<>") else _address("Mail-From", senders[0]), recipients
+
+
+def _address(name: str, encoded: str) -> str:
+    text = unquote(encoded.strip(), errors="surrogateescape")
+    address = mailbox(text) if len(text) <= ADDRESS_CHARS_MAX else ""
+    if not split(address)[1]:
+        raise ApiError(400, f"{name}: {text[:ADDRESS_CHARS_MAX]!r} is not an address, such as ann@example.org")
+    return address
+
+
+def key_field(request: web.Request) -> bytes:
+    """Return the request's key against repeats as a field of a message, or b"" if it has none. Raises ApiError."""
+    keys = request.headers.getall("Idempotency-Key", [])
+    if len(keys) > 1 or (keys and not _KEY.fullmatch(keys[0])):
+        raise ApiError(400, f"send one Idempotency-Key, of 1 to {KEY_BYTES_MAX} printable ASCII characters")
+    return f"Idempotency-Key: {keys[0]}\r\n".encode() if keys else b""
+
+
+def with_field(mail: LocalMail, field: bytes) -> LocalMail:
+    """Return `mail` with `field` at the top of its header. It changes `mail.blocks`."""
+    if not field:
+        return mail
+    first = mail.blocks.popleft()
+    offset, has_fields = header_start(first[:8192])
+    if not has_fields and not first.startswith((b"\r\n", b"\n"), offset):
+        field += b"\r\n"
+    mail.blocks.appendleft(first[:offset] + field + first[offset:])
+    return mail._replace(added_bytes=len(field))

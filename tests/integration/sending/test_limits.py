@@ -1,0 +1,96 @@
+"""Large, slow and silent clients of `send.listen`, and a node that stops."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from smtpraft.sending import body, server
+from tests.rig.waiting import until
+
+from .shop import LETTER, WHOLE, shop
+
+MIB = 1024 * 1024
+LINE = b"x" * 62 + b"\r\n"
+
+
+async def test_a_body_above_the_limit_is_refused_before_it_is_read(tmp_path: Path) -> None:
+    async def endless() -> AsyncIterator[bytes]:
+        for _ in range(1000):
+            yield LINE * 1024
+
+    async with shop(tmp_path, max_message_bytes=MIB) as it:
+        stream, writer = await it.connect()
+        writer.write(it.head(10**12))
+        assert await stream.readline() == b"HTTP/1.1 413 Request Entity Too Large\r\n"
+        writer.close()
+        for fields in (WHOLE, {}):  # in chunks, without a length
+            status, error = await it.post(endless(), fields)
+            assert (status, error["error"]) == (
+                413,
+                "the message is larger than 1048576 bytes (smtp.max_message_bytes)",
+            )
+        assert it.node.mail.smtp.host.memory.used_bytes == 0
+
+
+async def test_large_messages_share_the_memory_of_smtp_and_all_pass(tmp_path: Path) -> None:
+    async with shop(tmp_path, max_message_bytes=MIB, max_inflight_bytes=MIB) as it:
+        memory, used = it.node.mail.smtp.host.memory, []
+        sending = asyncio.gather(*(it.post(io.BytesIO(LINE * 12_000), WHOLE) for _ in range(6)))
+        while not sending.done():
+            used.append(memory.used_bytes)
+            await asyncio.sleep(0)
+        assert [status for status, _ in sending.result()] == [200] * 6
+        assert len(LINE) * 12_000 <= max(used) <= 2 * MIB
+        assert memory.used_bytes == 0
+
+
+async def test_a_client_that_trickles_gets_408_and_gives_its_memory_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with shop(tmp_path) as it:
+        monkeypatch.setattr(body, "SILENCE_S", 0.2)
+        stream, writer = await it.connect()
+        writer.write(it.head(MIB) + LINE * 8000)
+        answer = asyncio.create_task(stream.readline())
+        for _ in range(2000):
+            if (await asyncio.wait([answer], timeout=0.01))[0]:
+                break
+            writer.write(b"x")
+        assert answer.result() == b"HTTP/1.1 408 Request Timeout\r\n"
+        assert it.node.mail.smtp.host.memory.used_bytes == 0
+        writer.close()
+
+
+async def test_slow_clients_keep_nobody_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 8)
+    async with shop(tmp_path) as it, contextlib.AsyncExitStack() as stack:
+        memory = it.node.mail.smtp.host.memory
+        upload, uploader = await it.connect()
+        stack.callback(uploader.close)
+        uploader.write(it.head(2 * len(LINE)) + LINE)
+        await until(lambda: memory.used_bytes)
+        for _ in range(10):
+            stack.callback((await asyncio.open_connection(*it.node.sending.address))[1].close)
+            for start in (b"POST /v1/mess", it.head(MIB).replace(b"shop.", b"shot."), it.head(MIB) + LINE):
+                _, writer = await it.connect()
+                stack.callback(writer.close)
+                writer.write(start)
+        assert (await it.post(LETTER))[0] == 200
+        assert it.node.sending.counts.connections <= 8
+        uploader.write(LINE)
+        assert await upload.readline() == b"HTTP/1.1 200 OK\r\n"
+
+
+async def test_a_node_that_drains_defers_and_leaves_no_session(tmp_path: Path) -> None:
+    async with shop(tmp_path) as it:
+        assert (await it.post(LETTER))[0] == 200
+        await it.node.mail.smtp.drain(20)
+        assert not it.node.mail.smtp.host.admission.sessions
+        status, error = await it.post(LETTER)
+        assert (status, error["error"]) == (503, "421 4.3.2 localhost Service shutting down")

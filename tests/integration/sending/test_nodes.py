@@ -1,0 +1,133 @@
+"""Sending by HTTP to three real nodes, one of them with a worker, while the leader is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import re
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from smtpraft.cluster.base.level import LEVEL
+from tests.manual import ROOT
+from tests.rig.certificates import CertificateFolder
+from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.dkim import key_pair, verdicts
+from tests.rig.ports import refusing_port
+from tests.rig.servers.smtp_server import Sink
+from tests.rig.waiting import LIMIT_S, until
+
+from .shop import LETTER, PASSWORD, SHOP
+
+pytestmark = pytest.mark.nodes
+
+COUNT = 1000
+CLIENTS = 10
+KILLS = 3
+
+
+async def test_each_key_is_queued_once_through_kills_of_the_leader(tmp_path_factory: pytest.TempPathFactory) -> None:
+    folder = tmp_path_factory.mktemp("send")  # short, for the Unix sockets
+    authority, (pem, record) = CertificateFolder(folder), key_pair("ed25519")
+    files = authority.files("127.0.0.1")
+    for name, content in (("dkim", pem), ("admin-token", b"a" * 32)):
+        (folder / name).touch(0o600)
+        (folder / name).write_bytes(content)
+    async with Sink() as sink, contextlib.AsyncExitStack() as stack:
+        settings = {**PATIENT, "DELIVERY__ROUTES": f"*={sink.url}", "DKIM__KEYS": f"example.org=s1:{folder / 'dkim'}"}
+        settings["DELIVERY__NAMESERVERS"] = f"127.0.0.1:{sink.port}"  # nothing answers there by UDP
+        stage = await stack.enter_async_context(Stage(folder, settings=settings, start=False))
+        cluster, urls = stage.cluster, []
+        for node, port, workers in zip(cluster.nodes, cluster.spare_ports, (0, 0, 1), strict=False):
+            node.admin_socket = node.directory / "data/admin.sock"
+            node.configure(
+                send={"listen": [f"127.0.0.1:{port}"]},
+                tls={"cert_file": files.cert_file, "key_file": files.key_file},
+                admin={"token_file": str(folder / "admin-token")},
+                smtp={"workers": workers},
+            )
+            urls.append(f"https://127.0.0.1:{port}")
+        await cluster.start()
+        first = cluster.nodes[0]
+        await until(lambda: (first.status() or {}).get("level") == LEVEL)
+        await first.socket_api("/v1/users/add", {"name": SHOP, "password": PASSWORD})
+        token = (await first.socket_api("/v1/tokens/add", {"name": "shop", "role": "send", "login": SHOP}))["token"]
+        https = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=authority.client()), headers={"Authorization": f"Bearer {token}"}
+        )
+        await stack.enter_async_context(https)
+        ids: dict[int, str] = {}
+
+        async def send(key: int, start: int) -> str:
+            for url in itertools.islice(itertools.cycle(urls), start % 3, 600):
+                with contextlib.suppress(aiohttp.ClientError):
+                    fields = {"Idempotency-Key": str(key)}
+                    async with https.post(f"{url}/v1/messages", json=LETTER, headers=fields) as answer:
+                        assert answer.status in (200, 503, 504), await answer.text()
+                        if answer.status == 200:
+                            return (await answer.json())["id"]
+                await asyncio.sleep(0.05)
+            raise AssertionError(f"no node has taken the key {key}")
+
+        async def client(keys: range) -> None:
+            for key in keys:
+                ids[key] = await send(key, key)
+                if not key % 10:
+                    assert await send(key, key + 1) == ids[key]
+
+        for start, end in itertools.pairwise(COUNT * part // KILLS for part in range(KILLS + 1)):
+            leader = await cluster.leader()
+            clients = asyncio.gather(*(client(range(start + n, end, CLIENTS)) for n in range(CLIENTS)))
+            await until(lambda start=start, clients=clients: len(ids) > start + 30 or clients.done())
+            (outage,) = stage.kill(leader)
+            await clients
+            await stage.restart(outage)
+
+        def arrived() -> dict[int, set[bytes]]:
+            found: dict[int, set[bytes]] = {}
+            for each in sink.received:
+                key, message_id = (
+                    re.search(rb"\n%b: (.*)" % x, each.content)[1] for x in (b"Idem.*Key", b"Message-ID")
+                )
+                found.setdefault(int(key), set()).add(message_id)
+            return found
+
+        async def is_empty() -> bool:
+            return not (await first.socket_api("/v1/queue?limit=1"))["messages"]
+
+        await until(is_empty)
+        assert len(set(ids.values())) == COUNT
+        assert {key: len(copies) for key, copies in arrived().items()} == dict.fromkeys(range(COUNT), 1)
+        for received in sink.received[:10]:
+            assert verdicts(received.content, {b"s1._domainkey.example.org.": record}) == [True]
+
+        (folder / "token").write_text(f"{token}\n")
+        with refusing_port() as closed:
+            async with example(folder, authority.file, f"https://127.0.0.1:{closed}", urls[2]) as output:
+                assert re.fullmatch(rb"queued as \w+ refused: \{\}\n", await output.readline())
+                assert (await output.readline()).startswith(b"delivered bob@example.net 250 ")
+
+
+@contextlib.asynccontextmanager
+async def example(folder: Path, authority: Path, *urls: str) -> AsyncIterator[asyncio.StreamReader]:
+    """Run the guide's program, and yield its output."""
+    command = [sys.executable, ROOT / "docs/examples/send.py", folder / "token", "invoice-7", *urls]
+    environ = {"PATH": os.environ["PATH"], "SSL_CERT_FILE": str(authority)}
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, env=environ)
+    try:
+        process.stdin.write(json.dumps(LETTER).encode())
+        process.stdin.close()
+        async with asyncio.timeout(LIMIT_S):
+            yield process.stdout
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()

@@ -1,0 +1,137 @@
+"""JSON becomes MIME that the standard library's other parser reads back as it was given."""
+
+from __future__ import annotations
+
+import base64
+import email
+import email.policy
+import json
+from email.message import EmailMessage
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smtpraft.sending.compose import SizeLimits, compose
+from smtpraft.smtp.checks.idempotency import fingerprint_of
+
+LIMITS = SizeLimits(1024 * 1024, 1000)
+LETTER = {"from": "shop@example.org", "to": "bob@example.net"}
+OCTETS = "application/octet-stream"
+FILE = {"filename": "a.txt", "content": "aGk="}
+
+
+def composed(body: dict | bytes) -> tuple[dict, bytes]:
+    head, text = compose(LIMITS, [body if isinstance(body, bytes) else json.dumps(LETTER | body).encode()])
+    return json.loads(head), text
+
+
+def parsed(body: dict) -> EmailMessage:
+    head, text = composed(body)
+    assert head["error"] is None
+    assert text.isascii()
+    assert max(map(len, text.split(b"\r\n"))) <= 998
+    assert not {*text.replace(b"\r\n", b"")} & {*b"\r\n\0"}
+    return email.message_from_bytes(text, policy=email.policy.default)
+
+
+@pytest.mark.parametrize(
+    ("body", "types"),
+    [
+        ({}, "text/plain"),
+        ({"html": "x", "cc": None}, "text/html"),
+        ({"text": "x", "html": "x"}, "multipart/alternative text/plain text/html"),
+        ({"attachments": [FILE | {"content_type": "text/csv; charset=utf-8"}]}, "multipart/mixed text/plain text/csv"),
+        (
+            {"text": "x", "html": "x", "attachments": [FILE, FILE | {"content_id": "a", "content_type": "image/png"}]},
+            f"multipart/mixed multipart/alternative text/plain multipart/related text/html image/png {OCTETS}",
+        ),
+    ],
+)
+def test_a_message_has_only_the_multiparts_that_it_needs(body: dict, types: str) -> None:
+    assert " ".join(part.get_content_type() for part in parsed(body).walk()) == types
+    first, second = (fingerprint_of(b"", [b"Idempotency-Key: k\r\n", composed(body)[1]]) for _ in range(2))
+    assert first == second != b""
+
+
+@given(
+    st.lists(st.sampled_from([*"aé日😀 \t=.\0\n", "\r\n", "From ", "x" * 997, "日" * 100]), max_size=12).map("".join)
+)
+def test_a_text_arrives_as_it_was_given(text: str) -> None:
+    message = parsed({"text": text, "attachments": [FILE]})
+    assert next(message.iter_parts()).get_content().replace("\r\n", "\n") == text.replace("\r\n", "\n")
+
+
+@pytest.mark.parametrize(
+    "text", ["Doe, John", 'a "b" \\c', "Zoë <3 (x); y:", "=?utf-8?q?a=0D=0ABcc:_x?=", "Bob @ Shop", "Müller, Jürgen"]
+)
+def test_a_name_a_subject_and_a_filename_stay_text(text: str) -> None:
+    message = parsed({"to": f"{text} <bob@example.net>", "subject": text, "attachments": [FILE | {"filename": text}]})
+    assert [(each.display_name, each.addr_spec) for each in message["To"].addresses] == [(text, "bob@example.net")]
+    assert message["Subject"] == text
+    assert message["Bcc"] is None
+    if "=?" not in text:  # this parser decodes such a filename twice
+        assert next(message.iter_attachments()).get_filename() == text
+
+
+@pytest.mark.parametrize("subject", ["x" * 2000, "word " * 399 + "end", "日本語" * 666, "é " * 999 + "é"])
+def test_a_long_subject_is_folded(subject: str) -> None:
+    assert parsed({"subject": subject})["Subject"] == subject
+
+
+def test_the_envelope_has_all_recipients_and_the_header_no_hidden_one() -> None:
+    body = {"to": ['"Doe, J." <j@bücher.example>', " k@example.net "], "cc": "c@example.net", "bcc": "B <b@b.example>"}
+    head, text = composed(body | {"reply_to": "r@example.org", "headers": {"List-Unsubscribe": "<https://a.example>"}})
+    assert head["recipients"] == ["j@xn--bcher-kva.example", "k@example.net", "c@example.net", "b@b.example"]
+    assert text.startswith(
+        b"From: shop@example.org\r\nList-Unsubscribe: <https://a.example>\r\nReply-To: r@example.org\r\n"
+        b'To: "Doe, J." <j@xn--bcher-kva.example>,\r\n k@example.net\r\nCc: c@example.net\r\nMIME-Version'
+    )
+    assert b"b.example" not in text
+    assert b"To: undisclosed-recipients:;\r\n" in composed({"to": [], "bcc": "b@b.example"})[1]
+    assert composed({"reply_to": "zoë@example.org"})[0]["is_utf8"]
+
+
+def test_base64_may_have_line_breaks_and_json_a_byte_order_mark() -> None:
+    file = FILE | {"content": base64.encodebytes(bytes(200)).decode()}
+    assert next(parsed({"attachments": [file]}).iter_attachments()).get_content() == bytes(200)
+    assert composed(json.dumps(LETTER).encode("utf-8-sig"))[0]["error"] is None
+
+
+@pytest.mark.parametrize("end", ["\n", "\r", "\r\n", "\0", "\x85", "\u2028"])
+def test_a_line_break_in_any_field_is_refused(end: str) -> None:
+    text = f"a{end}b"
+    bodies = [
+        *({name: f"{text} <a@example.org>"} for name in ("from", "to", "cc", "bcc", "reply_to")),
+        *({"subject": text}, {"subject": f"a{end}"}, {"headers": {"X-A": text}}, {"headers": {text: "a"}}),
+        *({"attachments": [FILE | {name: f"a/{text}"}]} for name in ("filename", "content_type", "content_id")),
+    ]
+    assert [composed(body)[0]["error"][0] for body in bodies] == [400] * len(bodies)
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "words"),
+    [
+        ({"to": []}, 400, "name a recipient"),
+        ({"to": "bob"}, 400, "not one address"),
+        ({"to": "a@example.net, b@example.net"}, 400, "not one address"),
+        ({"to": '"A" <a@example.net>, "B" <b@example.net>'}, 400, "not one address"),
+        ({"to": "x" * 400 + " <a@example.net>"}, 400, "longer than 400"),
+        ({"subject": "x" * 2001}, 400, "subject"),
+        ({"text": "\ud83d"}, 400, "surrogate"),
+        ({"headers": {"bcc": "a@example.net"}}, 400, "use `bcc`"),
+        ({"headers": {"X-A": "x" * 999}}, 400, "does not fit a line"),
+        ({"attachments": [FILE | {"content": "data:text/plain;base64,aGk="}]}, 400, "not base64"),
+        ({"attachments": [FILE | {"filename": "é" * 128}]}, 400, "255 bytes"),
+        ({"attachments": [FILE] * 101}, 400, "attachments"),
+        ({"text": "x" * (LIMITS.message_bytes + 1)}, 413, "smtp.max_message_bytes"),
+        ({"to": ["x" * 100 + " <a@example.net>"] * 1000}, 413, "use bcc"),
+        ({"to": [[]] * 10_000}, 413, "brackets"),
+        (b"[" * 5000, 400, "not JSON"),
+        (b'{"from": "a@example.org", "to": "a@example.net", "to": "b@example.net"}', 400, "more than once"),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_an_error_names_its_cause(body: dict | bytes, status: int, words: str) -> None:
+    head, text = composed(body)
+    assert (head["error"][0], words in head["error"][1], text) == (status, True, b""), head
