@@ -235,7 +235,7 @@ def _routes(config: Config) -> Iterator[str]:
     if smtp.relay_networks and routes.find("postmaster@nowhere.invalid") is None:
         yield (f"delivery.routes has no route for `*`: mail from smtp.relay_networks to other domains is {kept}")
     if any(not is_loopback(parse_listener(text).address.host) for text in smtp.listen):
-        local = {canonical_domain(domain) for domain in smtp.local_domains}
+        local = {canonical_domain(domain) for domain in config.smtp_in_effect.local_domains}
         for route in delivery.routes:
             if (
                 route.urls[0].startswith(("lmtp", "maildir", "http"))

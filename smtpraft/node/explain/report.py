@@ -171,6 +171,8 @@ class DryRunReport:
                 yield "warning", address, f"it fails: {SUPPRESSED_REPLY}"
         for destination in dict.fromkeys(destination for _, _, destination in self._deliveries):
             yield from self._send_as_steps(destination)
+            if destination.return_path:
+                yield "return_path", destination.return_path, "own mail that is signed leaves with a sender there"
             yield from (("TLS", server.site, self._tls(server)) for server in destination.servers if server.host)
 
     def _send_as_steps(self, destination: Destination) -> Iterator[ReportLine]:

@@ -17,11 +17,13 @@ from smtpraft.spool.types import (
     Expansion,
     Forwarded,
     HeaderSummary,
+    MailReport,
     NoticeCopy,
     Outcome,
     Provenance,
     Recipient,
     RecipientState,
+    ReportedMessage,
     Result,
     delivered,
     failed,
@@ -39,6 +41,8 @@ def golden_commands() -> dict[str, bytes]:
     )
     dsn = DsnRequest("FULL", "QQ314159", (("SUCCESS,DELAY", "rfc822;bob+2B1@example.net"), ("NEVER", "")))
     provenance = Provenance((Expansion("info@example.org", (0,), True),), (1,), 77 << 12, ("dan@example.net",))
+    original = ReportedMessage(77 << 12, 1_800_000_000, "alice@example.org")
+    report = MailReport(original, "bounced", "5.1.1", "550 No", (("bob@example.net", "team@example.net"),))
     outcome = Outcome(
         message_id(77),
         77,
@@ -85,6 +89,7 @@ def golden_commands() -> dict[str, bytes]:
             msgspec.structs.replace(outcome, copy=NoticeCopy(b"header", ("info@example.org",), True), is_routine=True)
         ),
         "delete-recipients": commands.encode_delete_recipients([(77 << 12, [0, 2]), (78 << 12, [1])]),
+        "accept-report": commands.encode_accept(Envelope("", ("alice@example.org",), reports=(report,)), [b"text"]),
     }
 
 
