@@ -23,7 +23,7 @@ from tests.manual import ROOT
 from tests.rig.certificates import CertificateFolder
 from tests.rig.waiting import until_blocking
 
-from . import network
+from . import network, posting
 from .addresses import BLOCKLIST, HOME, PAID, PROGRAM
 from .descriptors import by_kind, targets_of
 from .far_side import LMTP_PORT, MILTER_PORT, PROGRAM_PORT, RELAYS
@@ -349,6 +349,7 @@ class Cluster:
         }
         if not plan.trial:
             settings["smtp.rules"] = RULES
+            settings["send.listen"] = f'["0.0.0.0:{posting.PORT}"]'
             settings["cluster.election_timeout_ms"] = 500  # all machines share a few cores
             settings["cluster.lease_ms"] = 3000
         if plan.trial in ("", "greylisting"):

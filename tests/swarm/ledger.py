@@ -46,6 +46,8 @@ class Sent:
     """A rule adds a header field to it."""
     is_probe: bool = False
     """Part of the steady stream of `watch.py`."""
+    is_http: bool = False
+    """A request of `posting.py`."""
     repeats: list[Sent] = field(default_factory=list)
     """The later tries of a message with a key, which may have been queued. They keep its Message-ID."""
     session_age_s: float = 0.0

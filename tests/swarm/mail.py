@@ -101,7 +101,7 @@ class Mail:
         """Send to any node, and try another after a failure."""
         while not is_over():
             caller = self._caller(chance)
-            length = _weighted(chance, _SOAK_SESSION_LENGTHS if self._ledger.is_soak else _SESSION_LENGTHS)
+            length = weighted(chance, _SOAK_SESSION_LENGTHS if self._ledger.is_soak else _SESSION_LENGTHS)
             letters = [self._compose(chance, caller) for _ in range(length)]
             for machine in chance.choices(self._machines, k=_TRIES):
                 if is_over() or not (letters := self._send(caller, letters, machine)):
@@ -115,7 +115,7 @@ class Mail:
     def _repeat(self, chance: random.Random, caller: Caller, is_over: Callable[[], bool]) -> None:
         """Send two messages that share their key and differ in one byte, each to several nodes whatever they reply."""
         recipient = f"box-{chance.randrange(100)}@{HOME}"
-        text = _text_of(chance, _weighted(chance, _KEYED_SIZES_BYTES))
+        text = text_of(chance, weighted(chance, _KEYED_SIZES_BYTES))
         letters = [Letter(caller.sender, [recipient], text + last, []) for last in (b"1\r\n", b"2\r\n")]
         for machine in chance.choices(self._machines, k=_TRIES):
             if not is_over() and self._send(caller, letters, machine):
@@ -141,7 +141,7 @@ class Mail:
 
     def probe(self, machine: Machine, recipient: str, size_bytes: int = _PROBE_BYTES) -> bool:
         """Try once to relay a message for a local mailbox and `recipient`. Return True if the node has taken it."""
-        body = _text_of(random.Random(recipient), size_bytes)
+        body = text_of(random.Random(recipient), size_bytes)
         return not self._send(_PROBER, [Letter(_PROBER.sender, [_PROBER.sender, recipient], body)], machine)
 
     def try_sender(self, machine: Machine, sender: str, is_listed: bool) -> bool:
@@ -203,10 +203,10 @@ class Mail:
 
     def _compose(self, chance: random.Random, caller: Caller) -> Letter:
         is_user, is_soak = caller.is_user, self._ledger.is_soak
-        count = 1 if is_soak else _weighted(chance, _RECIPIENT_COUNTS)
+        count = 1 if is_soak else weighted(chance, _RECIPIENT_COUNTS)
         recipients = list(dict.fromkeys(self._recipient(chance, is_user=is_user) for _ in range(count)))
-        size_bytes = _SOAK_BYTES if is_soak else _weighted(chance, _SIZES_BYTES)
-        body = b".a line with a dot\r\n.\r\n" + _text_of(chance, size_bytes)
+        size_bytes = _SOAK_BYTES if is_soak else weighted(chance, _SIZES_BYTES)
+        body = b".a line with a dot\r\n.\r\n" + text_of(chance, size_bytes)
         is_forged = not is_user and chance.random() < 0.1  # a forgery must not get our signature
         return Letter(self.users[0] if is_forged else caller.sender, recipients, body)
 
@@ -216,11 +216,11 @@ class Mail:
         if chance.random() < 0.15:
             return _pick(chance, list(self.aliases))
         if is_user and chance.random() < _PROGRAM_SHARE:
-            kind, domain = _weighted(chance, {"box": 14, "later": 2, "mute": 2, "hidden": 2}), PROGRAM
+            kind, domain = weighted(chance, {"box": 14, "later": 2, "mute": 2, "hidden": 2}), PROGRAM
         elif chance.random() < (0.6 if is_user else 0.03):
-            kind, domain = _weighted(chance, {"box": 8, "later": 1, "gone": 1}), f"{chance.choice(FAR_HOSTS)}.{FAR}"
+            kind, domain = weighted(chance, {"box": 8, "later": 1, "gone": 1}), f"{chance.choice(FAR_HOSTS)}.{FAR}"
         else:
-            kind, domain = _weighted(chance, {"box": 16, "later": 2, "gone": 1, "full": 1}), HOME
+            kind, domain = weighted(chance, {"box": 16, "later": 2, "gone": 1, "full": 1}), HOME
         return f"{kind}-{chance.randrange(100)}@{domain}"
 
     def _connect(self, caller: Caller, machine: Machine) -> smtplib.SMTP:
@@ -286,7 +286,7 @@ def _watching(caller: Caller, kind: str) -> Letter:
     return Letter(caller.sender, [f"{kind}-watch@{domain}" for domain in _WATCHERS[caller]], b"Hello\r\n")
 
 
-def _text_of(chance: random.Random, size_bytes: int) -> bytes:
+def text_of(chance: random.Random, size_bytes: int) -> bytes:
     return base64.encodebytes(chance.randbytes(size_bytes * 57 // 78)).replace(b"\n", b"\r\n")
 
 
@@ -304,7 +304,7 @@ def _text(code: int, text: bytes | str) -> str:
     return f"{code} {text.decode(errors='replace') if isinstance(text, bytes) else text}"
 
 
-def _weighted(chance: random.Random, weights: dict[_T, int]) -> _T:
+def weighted(chance: random.Random, weights: dict[_T, int]) -> _T:
     return chance.choices(list(weights), list(weights.values()))[0]
 
 

@@ -39,11 +39,13 @@ from .lists import Lists
 from .mail import Mail
 from .operations import Operator
 from .plan import CHANGING_LANES, FAR_NODE, STRAINS, Plan, Step
+from .posting import Posting
 from .settings import FIRST_DOCUMENT, FIRST_SECRETS, KEY
 from .sickness import Sicknesses
 from .strain import Strains
 
 _CLIENT_COUNT: Final = 12  # enough that some go on while others wait for a node that is cut off
+_HTTP_CLIENT_COUNT: Final = 3
 _CHANGES_CLIENT_COUNT: Final = 4  # beside a watcher at each node
 _SOAK_CLIENT_COUNT: Final = 72  # so that batches form
 _PROGRESS_S: Final = 30
@@ -63,6 +65,7 @@ class Run:
         self._cluster = cluster = Cluster(plan, directory, self.ledger)
         self._far_side = FarSide(self.ledger, context(cluster.authority.issue(f"mx.{FAR}")))
         self._mail = Mail(self.ledger, [node.machine for node in cluster.nodes], cluster.authority.client())
+        self._posting = Posting(self.ledger, [node.machine for node in cluster.nodes], cluster.authority.client())
         self._faults = Faults(cluster, self._far_side)
         self._operator = Operator(cluster, self._mail, self._faults)
         self._sicknesses = Sicknesses(cluster, self._far_side, self._mail, self._faults, self.ledger)
@@ -118,8 +121,13 @@ class Run:
         node.read_log()
 
     def _swarm(self) -> None:
+        self._posting.user = user = self._mail.users[0]
+        words = ("token", "add", "program", "--role=send", f"--login={user}")
+        self._posting.token = self._cluster.insist(*words, at=self._cluster.nodes, is_local=True).stdout.strip()
         end_s = time.monotonic() + self._plan.seconds
         jobs = {lane: partial(self._follow, lane) for lane in self._plan.lanes}
+        for name in (f"HTTP client {number}" for number in range(_HTTP_CLIENT_COUNT)):
+            jobs[name] = partial(self._posting.run_client, random.Random(f"{self._plan.seed} {name}"), self._is_over)
         for node in self._cluster.nodes if self.ledger.first_settings else ():
             jobs[f"watcher at {node.name}"] = partial(self._mail.watch, node.machine, self._is_over)
         if count := self._plan.change_count:
@@ -272,7 +280,9 @@ class Run:
         notifications = sum(bool(copy.about) for copy in copies)
         acknowledged = sum(each.is_acknowledged for each in sent)
         arrived = f"{len(copies)} copies, {len(self.ledger.posts)} requests to the program"
-        return f"{len(sent)} tried, {acknowledged} acknowledged, {arrived}, {notifications=}, {repeats=}"
+        by_http = sum(each.is_acknowledged and each.is_http for each in sent)
+        tried = f"{len(sent)} tried, {acknowledged} acknowledged ({by_http} by HTTP)"
+        return f"{tried}, {arrived}, {notifications=}, {repeats=}"
 
     def _say(self, text: str) -> None:
         sys.stdout.write(

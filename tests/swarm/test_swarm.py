@@ -28,6 +28,7 @@ def test_the_promises_hold_with_everything_on_under_faults(tmp_path: Path) -> No
     ledger = read_ledger(tmp_path)
     assert ledger is not None
     assert ledger.posts
+    assert any(sent.is_http and sent.is_acknowledged and sent.repeats for sent in ledger.sent)
     assert "program away" in ledger.actions
 
 
