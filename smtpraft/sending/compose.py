@@ -59,7 +59,6 @@ _FIELD_NAME: Final = re.compile(r"[!-9;-~]{1,76}")  # RFC 5322 §3.6.8
 _WORD: Final = r"[\w!#$&^.+-]++"
 _MEDIA_TYPE: Final = re.compile(rf'{_WORD}/{_WORD}(?: *; *{_WORD}=(?:{_WORD}|"[ !#-\[\]-~]*"))*', re.ASCII)
 _CONTENT_ID: Final = re.compile(r"[!-;=?-~]+")
-_NOT_7BIT: Final = re.compile(rb"[\x00\r\x80-\xff]|^[^\n]{%d}" % (LINE_CHARS_MAX + 1), re.MULTILINE)
 _OWN_FIELDS: Final = {
     **{name: f"use `{name.replace('-', '_')}`" for name in ("from", "to", "cc", "bcc", "reply-to", "subject")},
     **dict.fromkeys(("mime-version", "content-type", "content-transfer-encoding"), "send a whole message to set it"),
@@ -136,7 +135,7 @@ def compose(limits: SizeLimits, blocks: Sequence[bytes]) -> Iterator[bytes]:
 
 
 def _compose(data: bytes, limits: SizeLimits) -> tuple[Composed, bytes]:
-    if len(data) > VALUES_MAX and any(itertools.islice(_VALUE.finditer(data), VALUES_MAX, None)):
+    if _has_too_many_values(data):
         raise ApiError(413, f"the JSON has more than {VALUES_MAX} strings, commas and brackets", "too-large")
     body = parse_json(data, SendRequest)
     del data
@@ -159,8 +158,16 @@ def _compose(data: bytes, limits: SizeLimits) -> tuple[Composed, bytes]:
     is_utf8 = not header.text.isascii()
     output = io.BytesIO()
     output.write(header.text)
-    BytesGenerator(output, mangle_from_=False, policy=_POLICY).flatten(_content(body, limits))
+    _WholeTexts(output, mangle_from_=False, policy=_POLICY).flatten(_content(body, limits))
+    if output.tell() > limits.message_bytes:
+        raise ApiError(413, limits.too_large, "too-large")
     return Composed(sender, recipients, is_utf8), output.getvalue()
+
+
+def _has_too_many_values(data: bytes) -> bool:
+    if sum(map(data.count, b'",[{')) <= VALUES_MAX:  # much quicker than finding the ends of the strings
+        return False
+    return any(itertools.islice(_VALUE.finditer(data), VALUES_MAX, None))
 
 
 def _listed(addresses: str | list[str] | None) -> list[str]:
@@ -264,6 +271,13 @@ class _ShortFields(Compat32):
         return f"{name}: {value}\r\n".encode("ascii")
 
 
+class _WholeTexts(BytesGenerator):
+    """Writes a part's text at once, since its lines end with CRLF already. Line by line gives the same, more slowly."""
+
+    def _write_lines(self, lines: str) -> None:
+        self.write(lines)
+
+
 _POLICY: Final = _ShortFields(linesep="\r\n")
 
 
@@ -290,10 +304,11 @@ def _multipart(subtype: str, parts: list[Message]) -> Message:
 
 
 def _part(content_type: str, encoding: str, encoded: bytes) -> Message:
+    """Return a part with the text `encoded`, whose lines end with LF."""
     part = Message()
     part["Content-Type"] = content_type
     part["Content-Transfer-Encoding"] = encoding
-    part.set_payload(encoded.decode("ascii"))
+    part.set_payload(encoded.replace(b"\n", b"\r\n").decode("ascii"))
     return part
 
 
@@ -301,11 +316,19 @@ def _text(subtype: str, text: str) -> Message:
     """Return a text in the shortest encoding that every server takes."""
     content_type = f"text/{subtype}; charset=utf-8"
     data = text.encode().replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-    if not _NOT_7BIT.search(data):
+    if data.isascii() and b"\0" not in data and not _has_long_line(data):
         return _part(content_type, "7bit", data)
     if len(quoted := binascii.b2a_qp(data)) <= len(data) * 4 // 3 + _SHORT_LINE_CHARS:
         return _part(content_type, "quoted-printable", quoted)
     return _part(content_type, "base64", base64.encodebytes(data.replace(b"\n", b"\r\n")))
+
+
+def _has_long_line(data: bytes) -> bool:
+    start = 0
+    while len(data) - start > LINE_CHARS_MAX:
+        if not (start := data.rfind(b"\n", start, start + LINE_CHARS_MAX + 1) + 1):
+            return True
+    return False
 
 
 def _attachment(file: Attachment) -> Message:

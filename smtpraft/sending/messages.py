@@ -103,10 +103,10 @@ class MessageHandlers(Handlers):
         """
         user, connection, memory = caller_of(request).login, request.protocol, self._host.memory
         assert isinstance(connection, SendConnection)
-        if not self._may_send(user):
-            raise ApiError(403, f"the login {user} is disabled, or does not exist", "login-refused")
         loan = memory.loan()
         try:
+            if not self._may_send(user):
+                raise ApiError(403, f"the login {user} is disabled, or does not exist", "login-refused")
             mail = await self._read(request, loan)
             session = await self._session(request, connection, user)
             reply, refused = await session.send(mail, loan)
@@ -114,6 +114,8 @@ class MessageHandlers(Handlers):
             connection.end_session()
             if isinstance(error, MailRefused):
                 raise _error_for(error.reply) from None
+            if isinstance(error, ApiError) and error.status in (403, 413) and not self._host.gate.is_open:
+                raise _error_for(self._host.gate.refusal()) from None  # newer settings may allow the message
             raise
         finally:
             memory.release(loan)

@@ -101,7 +101,7 @@ class SendServer(HttpServer):
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         response = await super()._guard(request, handler)
-        if request.method == "POST":
+        if request.path == "/v1/messages":
             self._requests[response.status] += 1
         if not request.content.is_eof():
             response.force_close()  # the rest of a refused body is no request

@@ -74,7 +74,7 @@ class LocalSession(SessionProtocol):
         its reply.
 
         Raises:
-            MailRefused: also if one recipient is deferred. A client that tries again would repeat the mail of the others.
+            MailRefused: also if one recipient is deferred: a second try would repeat the mail of the others.
         """
         size_bytes = sum(map(len, mail.blocks))
         commands = "".join([f"RCPT TO:<{each}>\r\n" for each in mail.recipients])

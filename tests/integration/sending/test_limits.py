@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -36,6 +37,43 @@ async def test_a_body_above_the_limit_is_refused_before_it_is_read(tmp_path: Pat
                 "the message is larger than 1048576 bytes (smtp.max_message_bytes)",
             )
         assert it.node.mail.smtp.host.memory.used_bytes == 0
+
+
+def peak_bytes(*, resets: bool = False) -> int:
+    if resets:
+        Path("/proc/self/clear_refs").write_text("5")
+    return int(re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[1]) * 1024
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("start", "unit", "mebibytes", "end", "status"),
+    [
+        (b'"cc": [', b"[],", 99, b"[]]", 413),
+        (b'"text": "', b"\\n", 99, b'"', 413),
+        (b'"text": "\xf0\x9f\x98\x80', b"a", 99, b'"', 413),
+        (b'"subject": "', b"\xc3\xa9", 99, b'"', 400),
+        (b'"attachments": [{"filename": "a", "content": "', b"AAAA", 99, b'"}]', 413),
+        (b'"attachments": [{"filename": "a", "content": "', b"AAAA", 48, b'"}]', 200),
+        (b'"text": "', b"a", 500, b'"', 413),
+    ],
+)
+async def test_the_largest_bodies_take_bounded_memory(
+    tmp_path: Path, start: bytes, unit: bytes, mebibytes: int, end: bytes, status: int
+) -> None:
+    """With the default limits. The sandbox has a cap of its own, which the answer would name."""
+
+    async def pieces() -> AsyncIterator[bytes]:
+        yield b'{"from": "shop@example.org", "to": "bob@example.net", ' + start
+        for _ in range(mebibytes * 16):
+            yield unit * (MIB // 16 // len(unit))
+        yield end + b"}"
+
+    async with shop(tmp_path) as it:
+        before = peak_bytes(resets=True)
+        answer = await it.post(pieces())
+        assert (answer[0], "too much" in str(answer)) == (status, False), answer
+        assert peak_bytes() - before < (400 if status == 200 else 150) * MIB
 
 
 async def test_large_messages_share_the_memory_of_smtp_and_all_pass(tmp_path: Path) -> None:

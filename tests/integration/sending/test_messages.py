@@ -15,6 +15,7 @@ import pytest
 from smtpraft.admin.openapi import all_handlers
 from smtpraft.config import FilterSettings, RuleSettings
 from smtpraft.errors import NotReplicated, OutcomeUnknown
+from smtpraft.smtp.gate import GateState, GateView
 from smtpraft.spool.client import SpoolClient
 from tests.rig.cluster.daemon import ask
 from tests.rig.servers.milter import ScriptedMilter, say
@@ -160,6 +161,14 @@ async def test_an_unknown_outcome_does_not_look_like_a_refusal(tmp_path: Path, m
     async with shop(tmp_path) as it:
         answers = [await it.post(LETTER), await it.post(LETTER)]
     assert [(status, error["code"]) for status, error in answers] == [(503, "deferred"), (504, "outcome-unknown")]
+
+
+async def test_a_node_that_is_unsure_of_its_settings_refuses_no_message_for_its_size(tmp_path: Path) -> None:
+    letter = LETTER | {"text": "x" * 70_000}
+    async with shop(tmp_path, max_message_bytes=65_536) as it:
+        assert (await it.post(letter))[0] == 413
+        it.node.mail.smtp.use_gate(GateView(GateState.CLOSED))
+        assert (await it.post(letter))[0] == 503
 
 
 async def test_the_listener_has_three_routes_and_takes_only_the_tokens_of_programs(tmp_path: Path) -> None:

@@ -1,24 +1,25 @@
-"""Sending by HTTP to three real nodes, one of them with a worker, while the leader is killed."""
+"""Sending by HTTP to three real nodes, one of them with a worker: while the leader is killed, and as the guide says."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import itertools
-import json
 import os
 import re
+import shutil
+import signal
 import sys
-from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import aiohttp
 import pytest
 
 from smtpraft.cluster.base.level import LEVEL
-from tests.manual import ROOT
+from tests.manual import ROOT, to_type
 from tests.rig.certificates import CertificateFolder
-from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
 from tests.rig.dkim import key_pair, verdicts
 from tests.rig.ports import refusing_port
 from tests.rig.servers.smtp_server import Sink
@@ -108,26 +109,45 @@ async def test_each_key_is_queued_once_through_kills_of_the_leader(tmp_path_fact
         for received in sink.received[:10]:
             assert verdicts(received.content, {b"s1._domainkey.example.org.": record}) == [True]
 
-        (folder / "token").write_text(f"{token}\n")
+        await first.socket_api("/v1/users/grant", {"name": SHOP, "address": "@customer.example.net"})
+        add_token, post_json, run_program, post_whole = to_type("customers.md", "Send by HTTP")
+        await first.socket_api("/v1/tokens/revoke", {"name": "shop"})
+        shutil.copy(ROOT / "docs/examples/send.py", folder)
         with refusing_port() as closed:
-            async with example(folder, authority.file, f"https://127.0.0.1:{closed}", urls[2]) as output:
-                assert re.fullmatch(rb"queued as \w+ refused: \{\}\n", await output.readline())
-                assert (await output.readline()).startswith(b"delivered bob@example.net 250 ")
+            operator = Operator(folder, first, authority.file, [urls[2], *urls[:2]])
+            await operator.type(add_token, 0)
+            for block in (post_json, post_whole):
+                assert re.fullmatch(r'\{"id": "\w+", "refused": \{\}\}', *await operator.type(block, 1))
+            operator.urls[0] = f"https://127.0.0.1:{closed}"
+            queued, delivered = await operator.type(run_program, 2)
+        assert re.fullmatch(r"queued as \w+ refused: \{\}\n", queued)
+        assert delivered.startswith("delivered ann@example.net 250 ")
+        await until(lambda: sum(each.sender == "orders@customer.example.net" for each in sink.received) == 3)
 
 
-@contextlib.asynccontextmanager
-async def example(folder: Path, authority: Path, *urls: str) -> AsyncIterator[asyncio.StreamReader]:
-    """Run the guide's program, and yield its output."""
-    command = [sys.executable, ROOT / "docs/examples/send.py", folder / "token", "invoice-7", *urls]
-    environ = {"PATH": os.environ["PATH"], "SSL_CERT_FILE": str(authority)}
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, env=environ)
-    try:
-        process.stdin.write(json.dumps(LETTER).encode())
-        process.stdin.close()
-        async with asyncio.timeout(LIMIT_S):
-            yield process.stdout
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+@dataclass
+class Operator:
+    folder: Path
+    node: RigNode
+    authority: Path
+    urls: list[str]
+    """Of mx1, mx2 and mx3."""
+
+    async def type(self, block: str, line_count: int) -> list[str]:
+        """Type a block of the guide. Return its first lines, and interrupt it; without lines, wait for its success."""
+        block = re.sub(r"https://mx(\d)\.example\.org", lambda found: self.urls[int(found[1]) - 1], block)
+        script = f'set -e; smtpraft() {{ python3 -m smtpraft "$@"; }}\n{block}'
+        environ = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
+        environ |= dict.fromkeys(("SSL_CERT_FILE", "CURL_CA_BUNDLE"), str(self.authority))
+        environ["SMTPRAFT_CONFIG"] = str(self.node.directory / "smtpraft.toml")
+        process = await asyncio.create_subprocess_exec(
+            "bash", "-c", script, stdout=asyncio.subprocess.PIPE, cwd=self.folder, env=environ, process_group=0
+        )
+        try:
+            async with asyncio.timeout(LIMIT_S):
+                assert line_count or await process.wait() == 0
+                return [(await process.stdout.readline()).decode() for _ in range(line_count)]
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()

@@ -55,7 +55,7 @@ def test_a_message_has_only_the_multiparts_that_it_needs(body: dict, types: str)
 
 
 @given(
-    st.lists(st.sampled_from([*"aé日😀 \t=.\0\n", "\r\n", "From ", "x" * 997, "日" * 100]), max_size=12).map("".join)
+    st.lists(st.sampled_from([*"aé日😀 \t=.\0\n", "\r\n", "From ", "x" * 998, "日" * 100]), max_size=12).map("".join)
 )
 def test_a_text_arrives_as_it_was_given(text: str) -> None:
     message = parsed({"text": text, "attachments": [FILE]})
