@@ -100,16 +100,15 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         "Customers' domains": (
             "integration/node/test_send_only.py::test_a_script_adds_customers_whose_keys_sign_once_dns_shows_them"
         ),
+        "Send by HTTP": "integration/sending/test_nodes.py::test_each_key_is_queued_once_through_kills_of_the_leader",
+        "A separate address for newsletters": (
+            "fault/test_cluster_sources.py::test_each_message_leaves_from_its_source_through_retries_and_a_takeover"
+        ),
     },
     "receiving.md": {
         **dict.fromkeys(("1. Make a password", "2. Prepare Rails", "4. Add the route"), _RECEIVING),
         **dict.fromkeys(("5. Refuse unknown addresses", "6. Send a message", "A private authority"), _RECEIVING),
         "A receiver in plain Python": "ops/test_receiving.py::test_the_plain_receiver_stores_each_message_once",
-    },
-    "customers.md": {
-        "A separate address for newsletters": (
-            "fault/test_cluster_sources.py::test_each_message_leaves_from_its_source_through_retries_and_a_takeover"
-        ),
     },
     "files.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
     "containers.md": {

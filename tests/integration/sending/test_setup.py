@@ -1,0 +1,39 @@
+"""What `config check` and `check setup` say about `send.listen`."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from smtpraft.config import Config, SendSettings, SmtpSettings, TlsSettings
+from smtpraft.control.bundle import read_bundle
+from smtpraft.settings.validation import broken_rules
+from smtpraft.setup.checks.ports import listener_findings
+from tests.rig.ports import refusing_port
+
+
+@pytest.mark.parametrize(
+    ("listen", "cert_file", "problem"),
+    [("0.0.0.0:443", "", "send.listen needs a certificate"), ("443", "a.pem", "send.listen: '443' is not an address")],
+)
+def test_a_listener_needs_an_address_and_a_certificate(listen: str, cert_file: str, problem: str) -> None:
+    (found,) = broken_rules(Config(send=SendSettings([listen]), tls=TlsSettings(cert_file)))
+    assert found.startswith(problem)
+
+
+def test_the_previous_release_can_skip_the_setting_in_a_backup() -> None:
+    bundle = read_bundle(Config(send=SendSettings(["0.0.0.0:443"])), None)
+    assert ("send.listen" in bundle.settings, bundle.optional_settings) == (False, {"send.listen": ["0.0.0.0:443"]})
+
+
+async def test_check_setup_tries_the_port() -> None:
+    async def findings(port: int) -> str:
+        config = Config(smtp=SmtpSettings(listen=["127.0.0.1:0"]), send=SendSettings([f"127.0.0.1:{port}"]))
+        return str(await listener_findings(config, is_running=True))
+
+    with refusing_port() as port:
+        assert f"send.listen has 127.0.0.1:{port}, which is not open" in await findings(port)
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        assert f"this node listens on 127.0.0.1:{port}" in await findings(port)
