@@ -85,7 +85,8 @@ async def test_each_message_leaves_from_its_source_through_retries_and_a_takeove
 
         reload, dns, add_route, check_setup = "".join(to_type(*GUIDE)).splitlines()
         for line in ("smtpraft config adopt", add_route):
-            assert (result := await typed_at(first, line)).returncode == 0, result
+            result = await typed_at(first, line)
+            assert result.returncode == 0, result
 
         # No node has the source yet.
         await asyncio.to_thread(submit, first, range(10))
@@ -98,7 +99,8 @@ async def test_each_message_leaves_from_its_source_through_retries_and_a_takeove
         for number, node in ((2, second), (3, third)):
             source = {"hostname": f"bulk{number}.example.org", "addresses": [f"127.0.0.2{number}"]}
             node.configure(delivery={"sources": {"bulk": source}})
-            assert (result := await typed_at(node, reload)).returncode == 0, result
+            result = await typed_at(node, reload)
+            assert result.returncode == 0, result
         assert [await cluster.metric(node, "smtpraft_delivery_source_usable") for node in cluster.nodes] == [0, 1, 1]
         await asyncio.gather(
             *(asyncio.to_thread(submit, node, range(10 + at, 1000, 3)) for at, node in enumerate(cluster.nodes))

@@ -20,13 +20,13 @@ from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, unreach
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.http.connection import HttpConnection, ProgramConnector
 from smtpraft.delivery.reachability.probes import PROBE, Finding, ProbeRequest
-from smtpraft.delivery.reachability.reassignment import CUT_S, REST_S, WATCHED_S
+from smtpraft.delivery.reachability.reassignment import CUT_S, DOMAIN_ROUND_S, REST_S, WATCHED_S
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.connection import Server
 from smtpraft.delivery.smtp.sites import Sites
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
-from smtpraft.spool.types import RecipientState
+from smtpraft.spool.types import MessageInfo, RecipientState
 from smtpraft.types import NodeId
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.rig.long_forms import sizes
@@ -405,6 +405,23 @@ async def test_mail_moves_to_the_node_with_its_source_whatever_becomes_of_it(thr
         end = RecipientState.DELIVERED if domain == "works" else RecipientState.FAILED
         assert states == {ME: [RecipientState.DEFERRED], OTHER: [], THIRD: [end]}
         assert three.connects == Counter(["bulk.example.org"] * (domain == "works")), "no probe has connected"
+
+
+async def test_another_peer_is_found_at_once_if_the_helper_is_gone(three: Three) -> None:
+    three.fault = only(ME)
+    give_away = three.first.give_away
+
+    async def to_the_living(messages: list[MessageInfo], to: NodeId) -> bool:
+        return to not in three.network.down and await give_away(messages, to)
+
+    three.first.give_away = to_the_living
+    async with Sink() as sink, three.deliver(("*", "mx:")):
+        lead_domains(three, sink)
+        three.first.accept([A])
+        await sink.wait_received(1, 5)
+        three.network.down = {OTHER}
+        three.first.accept([A])
+        await sink.wait_received(2, DOMAIN_ROUND_S / 3)
 
 
 async def test_a_peer_probes_only_what_its_own_settings_allow(three: Three) -> None:
