@@ -8,7 +8,7 @@ import pytest
 
 from smtpraft.config import Config, SendSettings, SmtpSettings, TlsSettings
 from smtpraft.control.bundle import read_bundle
-from smtpraft.settings.validation import broken_rules
+from smtpraft.settings.loading import broken_rules
 from smtpraft.setup.checks.ports import listener_findings
 from tests.rig.ports import refusing_port
 
