@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from smtpraft.policy.rules import lists
+from tests import manual
 from tests.integration.admin.staff import site
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
+from tests.rig.cluster.settings import config_of
 from tests.rig.namespace import own_network
 from tests.rig.programs import needed
 from tests.rig.servers.dns_server import NameServer, Zone
@@ -105,6 +110,30 @@ async def suppress(stage: Stage, sink: Sink) -> None:
     assert (await run(first, "list", "delete", "suppressed", SLOW)).returncode == 0
     await msmtp(second, SLOW)
     await until(lambda: tries(SLOW) == 2)
+
+
+async def test_the_guide_turns_suppression_on_and_deletes_an_entry(tmp_path: Path) -> None:
+    needed("curl", "curl")
+    (tmp_path / "token").touch(0o600)
+    (tmp_path / "token").write_text("the-admin-token-of-this-test")
+    async with Stage(tmp_path, count=1, settings=PATIENT, start=False) as stage:
+        (node,) = stage.cluster.nodes
+        node.configure(admin={"token_file": str(tmp_path / "token")})
+        await stage.cluster.start()
+        lines = [f'smtpraft() {{ "{sys.executable}" -m smtpraft "$@"; }}', "smtpraft config adopt"]
+        script = "\n".join([*lines, *manual.to_type("customers.md", "Dead addresses")])
+        command = ["sh", "-ec", script.replace("10.0.0.1:8025", f"127.0.0.1:{node.admin_port}")]
+        environ = os.environ | {
+            "SMTPRAFT_CONFIG": str(config_of(node)),
+            "PYTHONPATH": str(manual.ROOT),
+            "no_proxy": "*",
+        }
+        done = await asyncio.to_thread(
+            subprocess.run, command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=4 * LIMIT_S
+        )
+        assert done.returncode == 0, done.stderr
+        assert "an example" in done.stdout
+        assert json.loads(done.stdout.splitlines()[-1])["size"] == 0
 
 
 async def test_the_help_desk_deletes_entries_while_suppression_is_on_and_a_full_list_warns(
