@@ -101,6 +101,9 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
             "integration/node/test_send_only.py::test_a_script_adds_customers_whose_keys_sign_once_dns_shows_them"
         ),
         "Send by HTTP": "integration/sending/test_nodes.py::test_each_key_is_queued_once_through_kills_of_the_leader",
+        "Dead addresses": (
+            "integration/delivery/test_suppression_nodes.py::test_the_guide_turns_suppression_on_and_deletes_an_entry"
+        ),
         "A separate address for newsletters": (
             "fault/test_cluster_sources.py::test_each_message_leaves_from_its_source_through_retries_and_a_takeover"
         ),

@@ -15,6 +15,7 @@ from smtpraft.cluster.node import Node
 from smtpraft.delivery.outcomes import DeliveryMetrics
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.policy.limits.node import LimitCounts
+from smtpraft.policy.rules.suppression import SuppressionCounts
 from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.runtime.counters import exported
 from smtpraft.sending.server import SendCounts
@@ -124,7 +125,9 @@ def lane_view(statistics: SmtpStatistics, delivery: DeliveryMetrics) -> dict[str
     }
 
 
-def declared_metrics(counts: SmtpStatistics | DeliveryMetrics | LimitCounts | SendCounts) -> Iterable[Metric]:
+def declared_metrics(
+    counts: SmtpStatistics | DeliveryMetrics | LimitCounts | SendCounts | SuppressionCounts,
+) -> Iterable[Metric]:
     """Yield the metrics that the fields of `counts` declare."""
     for metric, samples in exported(counts):
         name = f"smtpraft_{metric.name}"
