@@ -63,7 +63,6 @@ CLIENTS: Final = 60
 SEARCHES: Final = 30
 PAGE: Final = 21  # what a node is asked for, to fill the API's default page
 RELAY_ROUNDS: Final = 4  # of each pass
-LEVEL_S: Final = 3.0  # until the nodes put Message-IDs into the log
 
 
 def mail_of(number: int) -> tuple[str, str, str]:
@@ -312,7 +311,6 @@ def search(directory: Path, count: int) -> None:
     cluster = BenchCluster(directory, 1, environ={"SMTPRAFT_LOG__LEVEL": "warning"})
     try:
         cluster.begin()
-        time.sleep(LEVEL_S)
         uvloop.run(_send([node.smtp_port for node in cluster.nodes], count))
         cluster.wait_delivered()
         changes = cluster.leader_changes()

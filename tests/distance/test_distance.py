@@ -36,7 +36,7 @@ def steady(stage, nodes=None):
 
 def alarms(sites):
     """Return the log lines by which a node has lost its mail or its database."""
-    alarm = re.compile(r"lease expired|does not do its work .*cause=(?!starved)|no way out|rebuil[dt]")
+    alarm = re.compile(r"lease expired|does not do its work|no way out|rebuil[dt]")
     return [line for node in sites.cluster.nodes for line in log_of(node).splitlines() if alarm.search(line)]
 
 

@@ -1,4 +1,4 @@
-"""`status` adds up the waiting and returned mail of three real nodes, also beside a node of release 0.6.0."""
+"""`status` adds up the waiting and returned mail of three real nodes."""
 
 from __future__ import annotations
 

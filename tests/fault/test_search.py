@@ -11,10 +11,9 @@ import pytest
 
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import Exit
-from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool.types import id_of_number, number_of
 from tests.rig.cluster.commands import run
-from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
+from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.search import AUTHOR, search, send_with_id
 from tests.rig.waiting import LIMIT_S, until
 
@@ -26,24 +25,6 @@ class Picky:
     async def handle_DATA(self, server, session, envelope):
         return "554 5.7.1 Not this one"
 """
-
-
-async def wait_level(stage: Stage) -> None:
-    """Wait until every node's SMTP server puts Message-IDs into the log."""
-    stage.witness.arrived = lambda *_: None  # this mail is not in the journal
-
-    async def is_raised() -> bool:
-        return all(status and status["level"] == LEVEL for _, status in await stage.cluster.statuses())
-
-    await until(is_raised, "the level")
-    for node in stage.cluster.nodes:
-
-        async def is_found(node: RigNode = node) -> bool:
-            await send_with_id(node, "probe@example.com", "probe@bench.invalid", f"<probe@{node.id}>")
-            return bool(await search(stage, node, f"message_id=probe@{node.id}"))
-
-        await until(is_found, f"a Message-ID from {node.id}")
-    await stage.settle()
 
 
 @pytest.mark.parametrize("worker_count", [0, 1])
@@ -58,7 +39,7 @@ async def test_the_history_of_a_message_outlives_the_node_that_accepted_it(direc
             cluster.launch(node)
         for node in cluster.nodes:
             await cluster.wait_ready(node)
-        await wait_level(stage)
+        stage.witness.arrived = lambda *_: None  # this mail is not in the journal
 
         await stage.witness.close()
         queued = (await send_with_id(first, "ann@example.org", "bob@example.net", "<order-1@example.org>")).split()[-1]
@@ -123,7 +104,7 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
     async with Stage(directory, count=1, settings={"DELIVERY__RETRY_S": "[3600]"}) as stage:
         (node,) = stage.cluster.nodes
         api, endpoint = ApiClient([], timeout_s=30), f"127.0.0.1:{node.admin_port}"
-        await wait_level(stage)
+        stage.witness.arrived = lambda *_: None  # this mail is not in the journal
         await stage.witness.close()
         envelopes = [
             ("ann@example.org", "bob@example.net"),

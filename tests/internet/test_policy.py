@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cluster.base.level import LEVEL
 from tests.rig.cluster.nodes import Stage
 from tests.rig.servers.names import LIAR, RESOLVER
 from tests.rig.smtp_client import send
@@ -34,14 +33,10 @@ async def test_a_policy_outlives_its_node_though_its_record_is_hidden(
         await cluster.start()
         first, second, _ = cluster.nodes
 
-        async def risen() -> bool:
-            return all(status is not None and status["level"] == LEVEL for _, status in await cluster.statuses())
-
         async def waits(name: str) -> bool:
             queue = await cluster.queue(second)
             return any(message["sender"] == f"{name}@{SENDERS}" and "deferred" in str(message) for message in queue)
 
-        await until(risen, "the new cluster knows that no older release takes part")
         await asyncio.to_thread(send_as, first.smtp_port, "before")
         await until(lambda: waits("before"), "the first node holds mail back, as the policy says")
         stage.kill(first)

@@ -169,8 +169,6 @@ class FakeNode:
 class FakeQueue:
     """A queue of messages in memory."""
 
-    marks_holds = True
-
     def __init__(self) -> None:
         self.messages = {message_id(index): made_message(index) for index in range(1, 8)}
         self.calls: list[tuple[int, Sequence[MessageId] | None]] = []

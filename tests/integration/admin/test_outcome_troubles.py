@@ -26,7 +26,6 @@ from smtpraft.config import (
     SmtpSettings,
 )
 from smtpraft.delivery.routes import Routes
-from smtpraft.features import Feature
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.monitoring import condition, monitoring
 from tests.rig.cluster.daemon import ask, started
@@ -88,7 +87,7 @@ async def watched(
         admin=AdminSettings(listen="127.0.0.1:0"),
     )
     async with started(config) as (daemon, session):
-        await until(lambda: daemon.node.status().level >= Feature.KEPT and not daemon.mail.readiness.failed())
+        await until(lambda: not daemon.mail.readiness.failed())
         yield Watched(daemon, session)
 
 

@@ -14,7 +14,6 @@ import pytest
 
 from smtpraft.control import editing
 from smtpraft.setup.provision.keys import new_dkim_key, write_private
-from tests.integration.admin.fake_admin import Bench
 from tests.rig.cluster.accounts import FRIEND, offer
 from tests.rig.cluster.commands import typed, words_of
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
@@ -75,17 +74,6 @@ async def test_three_nodes_are_run_from_any_one(
         assert "while the node runs" in await three("dns", 69)
         stage.kill(two.node)
         await one("config remove relay_networks 10.0.0.1", 75)  # not "it has no": this node cannot know
-
-
-async def test_a_node_without_these_routes_is_said_to_need_an_upgrade(capsys: pytest.CaptureFixture[str]) -> None:
-    admin = Bench().admin
-    await admin.start()
-    try:
-        for line in ("config set greylist_s 1", "config show", "config history", "config detach", "domain add a.org"):
-            status, _, said = await typed(capsys, *line.split(), "--endpoints", str(admin.address[1]))
-            assert (status, "upgrade all nodes" in said) == (69, True), said
-    finally:
-        await admin.stop()
 
 
 def write_files(stage: Stage, folder: Path, dns: str) -> None:
