@@ -20,7 +20,7 @@ import pytest
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.features import Feature
 from tests.rig.cluster.commands import smtpraft
-from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
+from tests.rig.cluster.nodes import PATIENT, Cluster, RigNode, Stage, log_of
 from tests.rig.cluster.previous import FIRST, PREVIOUS, RELEASES, start_release, unbuilt, wait_level
 from tests.rig.cluster.settings import config_of, route_table
 from tests.rig.cluster.state import at_one_index, difference, read_state
@@ -186,6 +186,14 @@ async def test_a_killed_cluster_goes_on_with_equal_rows_and_delivers_each_messag
     assert far.names in (Counter(accepted), Counter(accepted if is_absent else [*accepted, "uncommitted"]))
 
 
+def begin_new_history(cluster: Cluster) -> None:
+    """Check the stopped nodes' logs, and forget them and the digests: an earlier state reuses terms and indexes."""
+    cluster.check_logs()
+    cluster.digests.clear()
+    for node in cluster.nodes:
+        (node.directory / "log").unlink()
+
+
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("release", "count", "outcomes"), [(FIRST, 1, SURVIVES), ("fff210f0", 3, ["nothing"])], ids=["one", "three"]
@@ -211,6 +219,7 @@ async def test_a_power_cut_at_any_point_of_the_first_start_loses_nothing(
         cuts = 0
         for cut in trace.cuts(outcomes):
             cuts += 1
+            begin_new_history(cluster)
             far.received.clear()
             far.is_busy = False
             await cluster.start()
@@ -274,8 +283,8 @@ async def test_a_backup_is_restored_and_the_first_message_is_checked_for_repeats
         old_id = await saved_by(release, "backup", tmp_path, far, tmp_path_factory)
         with tempfile.TemporaryDirectory() as folder, closing(PortBlock()) as block:  # a socket's path must be short
             smtp_port, admin_port, *_ = block.ports
-            host = f"127.77.{smtp_port // 256}.{smtp_port % 256}"  # the cluster's port is fixed
-            options = ["--node", f"new={host}", "--no-install", "--folder", folder]
+            private = f"127.77.{smtp_port // 256}.{smtp_port % 256}"  # the cluster's port is that of the backup
+            options = ["--node", f"new=127.0.0.1,{private}", "--no-install", "--folder", folder, "--old-cluster-is-off"]
             options += [f"--set=smtp.listen=127.0.0.1:{smtp_port}", f"--set=admin.listen=127.0.0.1:{admin_port}"]
             code, _, complaint = await smtpraft("restore", tmp_path / "saved", *options)
             assert code == 0, complaint
@@ -283,7 +292,7 @@ async def test_a_backup_is_restored_and_the_first_message_is_checked_for_repeats
             config_of(node).symlink_to("new.toml")
             node.start(os.environ)
             try:
-                await until(node.ready, "the restored node is ready")
+                await until(node.ready, lambda: f"the restored node is ready\n{node.log_tail()}")
                 await check_repeats([node.smtp_port], release, old_id)
                 far.is_busy = False
 
