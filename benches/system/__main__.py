@@ -24,6 +24,7 @@ ALL: Final = {
     "real": realmail.measure,
     "rules": realmail.measure_rules,
     "suppression": realmail.measure_suppression,
+    "return-path": realmail.measure_return_path,
     "copies": realmail.measure_copies,
     "program": realmail.measure_program,
     "model": realmail.measure_model,

@@ -30,6 +30,7 @@ from benches.system.realmail.systems import (
     SENDER_CHECKS,
     TLS_GROUP,
     WITH_COPIES,
+    WITH_RETURN_PATH,
     WITH_RULES,
     WITH_SUPPRESSION,
     MailSystem,
@@ -90,6 +91,8 @@ class Rounds:
         self._run = runner.run
         self._receiver = receiver
         self._numbers = range(0)
+        self.signs_all = False
+        """True if the clients sign all their mail. Only signed mail gets a return path."""
 
     def prepare(self, systems: Sequence[MailSystem]) -> None:
         """Have the systems look up all mailboxes."""
@@ -151,7 +154,8 @@ class Rounds:
             BenchFailed: mail was refused, lost, repeated or changed.
         """
         sent = letters(workload, self._next_numbers(count))
-        if verified := workload.filters is Filters.SENDER_CHECKS:
+        verified = workload.filters is Filters.SENDER_CHECKS
+        if verified or self.signs_all:
             sent = [signed(letter, self._signer) for letter in sent]
         clients = Clients(workload, system.hosts_from_leader())
         self._run(clients.connect())
@@ -166,7 +170,7 @@ class Rounds:
         self._run(clients.quit())
         self._receiver.disconnect()  # every run pays for its own outgoing connections
         arrivals = self._receiver.take()
-        is_signed = verified or workload.path is MailPath.OUTBOUND
+        is_signed = verified or self.signs_all or workload.path is MailPath.OUTBOUND
         account(sent, arrivals, signed=is_signed, encrypted=workload.tls_out, verified=verified)
         if isinstance(system, Nodes) and system.keeps_copies:
             system.check_copies(len(arrivals))
@@ -236,6 +240,7 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
         plan.figures.warnings.append("a build lacks delivery.tls_group, so all nodes follow the system's TLS groups")
         preferred = ""
     with set_up(plan) as (rounds, keys):
+        rounds.signs_all = WITH_RETURN_PATH in programs
         for group, ((workers, filters, is_as_init), in_group) in enumerate(itertools.groupby(rows, _setup_of)):
             chosen, place = list(in_group), plan.directory / str(group)
             place.mkdir()
@@ -326,6 +331,7 @@ def main() -> int:
     parser.add_argument("--control", type=Path)
     parser.add_argument("--without-postfix", action="store_true")
     parser.add_argument("--with-rules", action="store_true")
+    parser.add_argument("--with-return-path", action="store_true")
     parser.add_argument("--with-suppression", action="store_true")
     parser.add_argument("--with-copies", action="store_true")
 
@@ -337,6 +343,8 @@ def main() -> int:
             programs["control"] = arguments.control
         if arguments.with_rules:
             programs[WITH_RULES] = arguments.program
+        if arguments.with_return_path:
+            programs[WITH_RETURN_PATH] = arguments.program
         if arguments.with_suppression:
             programs[WITH_SUPPRESSION] = arguments.program
         if arguments.with_copies:

@@ -13,7 +13,7 @@ from typing import Final
 
 from benches.system import postfix
 from benches.system.realmail import model, rounds, slowdown
-from benches.system.realmail.systems import WITH_COPIES, WITH_RULES, WITH_SUPPRESSION
+from benches.system.realmail.systems import WITH_COPIES, WITH_RETURN_PATH, WITH_RULES, WITH_SUPPRESSION
 from benches.system.realmail.tables import MODEL_CPU
 from smtpraft.tools.bench import figures as kept
 from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
@@ -99,6 +99,21 @@ def measure_suppression(plan: BenchPlan) -> None:
     plan.figures.warnings += dict.fromkeys(found.warnings)
     for system, side in ((WITH_SUPPRESSION, "with"), ("smtpraft", "without")):
         plan.figures.values[f"suppression.{side}.cpu_us"] = found.values[f"{system}.real.relay.cpu_us"]
+
+
+def measure_return_path(plan: BenchPlan) -> None:
+    """Measure `relay`, signed by its clients. The figures are `return-path.with` and `.without`.
+
+    Raises:
+        BenchFailed: as `measure`.
+    """
+    if reason := why_not():
+        plan.figures.reasons["return-path."] = reason
+        return
+    found = run_isolated(plan, rounds, "relay", "--with-return-path", "--without-postfix")
+    plan.figures.warnings += dict.fromkeys(found.warnings)
+    for system, side in ((WITH_RETURN_PATH, "with"), ("smtpraft", "without")):
+        plan.figures.values[f"return-path.{side}.cpu_us"] = found.values[f"{system}.real.relay.cpu_us"]
 
 
 def measure_copies(plan: BenchPlan) -> None:

@@ -48,6 +48,8 @@ WITH_RULES: Final = "rules"
 """The name of the nodes that get the table and the list of the module `rules`."""
 WITH_COPIES: Final = "copies"
 """The name of the nodes that keep copies of the mail for the mailboxes."""
+WITH_RETURN_PATH: Final = "return-path"
+"""The name of the nodes whose route for relayed mail has a `return_path`."""
 WITH_SUPPRESSION: Final = "suppression"
 """The name of the nodes that suppress dead addresses, and have a full list of them."""
 TLS_GROUP: Final = "SMTPRAFT_DELIVERY__TLS_GROUP"
@@ -251,6 +253,8 @@ class Nodes(Build):
             environ["SMTPRAFT_SMTP__MILTERS"] = f"{self.hosts[0]}:{RSPAMD_PORT}"
         if filters is Filters.SENDER_CHECKS:
             environ[SENDER_CHECKS] = "true"
+        if name == WITH_RETURN_PATH:
+            environ |= _with_return_path()
         if name == WITH_SUPPRESSION:
             environ["SMTPRAFT_DELIVERY__SUPPRESS_S"] = "30d"
         self.keeps_copies = name == WITH_COPIES or COPIES in environ
@@ -418,6 +422,12 @@ def with_relay(host: str) -> dict[str, str]:
 def with_program(domain: str, host: str) -> dict[str, str]:
     """Return the environment of nodes that also post the mail for `domain` to a program at `host`."""
     return _with_routes({domain: f"http://{host}/mail"} | _ROUTES)
+
+
+def _with_return_path() -> dict[str, str]:
+    more = {RELAYED_DOMAIN: f', return_path = "bounce.{LOCAL_DOMAIN}"'}
+    routes = (f'{{ domain = "{domain}", to = "{to}"{more.get(domain, "")} }}' for domain, to in _ROUTES.items())
+    return {"SMTPRAFT_DELIVERY__ROUTES": f"[{', '.join(routes)}]"}
 
 
 def _with_routes(routes: Mapping[str, str]) -> dict[str, str]:
