@@ -97,6 +97,9 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         "Outcomes": "ops/test_programs.py::test_the_command_curl_and_the_webhook_report_a_delivery",
     },
     "customers.md": {
+        "Late bounces and complaints": (
+            "integration/node/test_bounce_domain.py::test_the_guide_links_bounces_but_none_from_before_a_restore"
+        ),
         "Customers' domains": (
             "integration/node/test_send_only.py::test_a_script_adds_customers_whose_keys_sign_once_dns_shows_them"
         ),

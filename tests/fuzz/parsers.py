@@ -44,7 +44,7 @@ from smtpraft.policy.filters.milter.draft import HeaderTooLarge, MessageDraft
 from smtpraft.policy.filters.senders import dmarc, forged
 from smtpraft.policy.filters.senders.authors import author_domains
 from smtpraft.policy.logins import dovecot_link, saslprep, scram
-from smtpraft.policy.recipients import srs
+from smtpraft.policy.recipients import returnpath, srs
 from smtpraft.policy.rules.decision import RefusedByRule, RuleDecision
 from smtpraft.policy.rules.header import header_text
 from smtpraft.policy.rules.listindex import ListIndex
@@ -60,7 +60,7 @@ from smtpraft.protocols.dns import message as dns
 from smtpraft.protocols.dns import spf
 from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Found, Kind
-from smtpraft.protocols.mail import lineends, mailbox, mending
+from smtpraft.protocols.mail import lineends, mailbox, mending, reports
 from smtpraft.protocols.tls.certificate import public_key
 from smtpraft.sending.compose import ADDRESS_CHARS_MAX, FIELD_CHARS_MAX, SizeLimits
 from smtpraft.sending.compose import compose as compose_json
@@ -228,6 +228,35 @@ def _scram(data: bytes) -> None:
 def _srs(text: str) -> None:
     srs.rewritten(f"{text}@example.org", "example.net", bytes(srs.KEY_BYTES), 0)
     srs.original(text, bytes(srs.KEY_BYTES), 0)
+
+
+def _return_path(text: str) -> None:
+    returnpath.address_for("00000000N000", 10**12, f"{text}@example.org", "example.net", bytes(srs.KEY_BYTES))
+    returnpath.original(text, bytes(srs.KEY_BYTES), 0)
+
+
+def _report(message: bytes) -> None:
+    returnpath.mentioned_in(reports.read_report([message]).text, 5)
+
+
+_PATH_HEAD: Final = "r-n000-1nw5t3k8c2mq0zh-"
+_REPORT_FRAMES: Final = _each(
+    "…",
+    "X-Failed-Recipients: …\r\n\r\n",
+    "Content-Type: multipart/report…\r\n\r\n",
+    "Content-Type: multipart/report; boundary=b\r\n\r\n…",
+    "Content-Type: message/delivery-status\r\n\r\n…",
+    "Content-Type: message/delivery-status\r\n\r\nAction: failed\r\nDiagnostic-Code: …",
+    "Content-Type: message/delivery-status\r\n\r\nAction: failed\r\nFinal-Recipient: utf-8;…",
+    "Content-Type: message/feedback-report\r\n\r\nFeedback-Type: abuse\r\n…",
+    "Content-Transfer-Encoding: quoted-printable\r\n\r\n…",
+)
+_REPORT_TOKENS: Final = (
+    b"Action: failed\r\nDiagnostic-Code: " + NUMBER + b"\r\n",
+    b"Original-Rcpt-To: " + NUMBER + b"\r\n",
+    *_each("a", " ", ",", ";", '"', "=", "\r\n", "\r\n ", "\udce9", "\\x{41}", "; boundary ", "--b\r\n", _PATH_HEAD),
+    *_each("--b\r\nContent-Type: multipart/mixed; boundary=b\r\n\r\n"),
+)
 
 
 def _on_the_loop(message: bytes) -> None:
@@ -443,6 +472,10 @@ PARSERS: Final[dict[str, Parser]] = {
         (srs.Expired,),
         _text,
     ),
+    "return-path": Parser(
+        _return_path, COMMAND_BYTES_MAX_EXTENDED, _each("…", f"{_PATH_HEAD}…"), _each("a", "=", "a.", "ü"), (), _text
+    ),
+    "report": Parser(_report, reports.READ_BYTES_MAX - 1000, _REPORT_FRAMES, _REPORT_TOKENS),
     "scram": Parser(
         _scram,
         4096,
