@@ -13,9 +13,8 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from smtpraft.smtp.session import ERRORS_MAX
+from tests.rig.data_reference import reference
 from tests.rig.parts.session import MAIL, RCPT, SessionClient, codes
-
-from .reference import reference
 
 pytestmark = pytest.mark.usefixtures("engine")
 
