@@ -27,6 +27,7 @@ ALL: Final = {
     "return-path": realmail.measure_return_path,
     "copies": realmail.measure_copies,
     "program": realmail.measure_program,
+    "http": realmail.measure_http,
     "model": realmail.measure_model,
     "model-check": lambda plan: realmail.measure_model(plan, "--check"),
     "sizes": builds.measure,

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from benches.system.realmail import network
+from benches.system.realmail.https import HttpsSession
 from benches.system.realmail.workloads import Filters, Letter, MailPath, Workload
 from benches.system.tlsload import trusting_all
 from smtpraft.tools.bench.session import BenchSession, SmtpServerAccess, open_session
@@ -18,6 +19,8 @@ from smtpraft.tools.bench.suite import BenchFailed
 
 RUN_TIMEOUT_S: Final = 300.0
 _RECIPIENTS_AT_ONCE: Final = 50
+
+_Session = BenchSession | HttpsSession
 
 
 @dataclass
@@ -36,17 +39,19 @@ class Timings:
 class Clients:
     """The clients of one run, spread over a system's hosts. Call `connect`, `send` and `quit`, in one event loop."""
 
-    def __init__(self, workload: Workload, hosts: Sequence[str]) -> None:
+    def __init__(self, workload: Workload, hosts: Sequence[str], token: str = "") -> None:
+        """`token` is for a workload that is sent by HTTP."""
         self._workload = workload
+        self._token = token
         self._servers = [_access(workload, host) for host in hosts]
-        self._kept: list[BenchSession] = []
+        self._kept: list[_Session] = []
 
     async def connect(self) -> None:
         """Open the sessions that are kept: one for each client, and at least one with each host."""
         count = 0 if self._workload.reconnects else max(self._workload.clients, len(self._servers))
         async with asyncio.timeout(RUN_TIMEOUT_S):
             for server in itertools.islice(itertools.cycle(self._servers), count):
-                self._kept.append(await open_session(server))
+                self._kept.append(await self._open(server))
 
     async def send(self, letters: Sequence[Letter]) -> Timings:
         """Send all messages.
@@ -68,10 +73,15 @@ class Clients:
         async with asyncio.timeout(RUN_TIMEOUT_S):
             await asyncio.gather(*(session.quit() for session in self._kept))
 
-    async def _send_some(self, letters: Iterator[Letter], kept: Sequence[BenchSession], timings: Timings) -> None:
+    async def _open(self, server: SmtpServerAccess) -> _Session:
+        if self._workload.by_http:
+            return await HttpsSession.open(server.host, self._token, as_json=self._workload.as_json)
+        return await open_session(server)
+
+    async def _send_some(self, letters: Iterator[Letter], kept: Sequence[_Session], timings: Timings) -> None:
         rng, sessions, pause_s = random.Random(3), itertools.cycle(kept), self._workload.pause_s
         for letter in letters:
-            session = next(sessions) if kept else await open_session(self._servers[letter.number % len(self._servers)])
+            session = next(sessions) if kept else await self._open(self._servers[letter.number % len(self._servers)])
             content = letter.header + letter.body
             timings.mail_at[letter.number] = time.monotonic()
             written_at = await session.send(letter.sender, letter.recipients, content, orcpt=self._workload.orcpt)

@@ -31,7 +31,7 @@ SMART_HOST: Final = "127.0.2.2"
 PROVIDER: Final = "127.0.2.3"
 """A smart host with TLS that takes mail only from `PROVIDER_ACCOUNT`."""
 PROGRAM: Final = "127.0.2.4"
-LMTP_PORT, SMTP_PORT, HTTP_PORT, SUBMISSION_PORT = 24, 25, 80, 587
+LMTP_PORT, SMTP_PORT, HTTP_PORT, HTTPS_PORT, SUBMISSION_PORT = 24, 25, 80, 443, 587
 
 LOCAL_DOMAIN: Final = "example.org"
 SENDER_DOMAIN: Final = "example.net"  # the resolver in opendkim asks nobody about names in `test`

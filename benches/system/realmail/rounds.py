@@ -42,6 +42,7 @@ from benches.system.realmail.systems import (
     with_provider,
 )
 from benches.system.realmail.workloads import (
+    BY_HTTP,
     KEYED,
     POSTED,
     WORKLOADS,
@@ -74,6 +75,8 @@ ROWS: Final = ("idle", "sendmail", *WORKLOADS, "keyed", *WITH_WORKERS)
 """In the order in which they run."""
 PROGRAM_ROW: Final = "program"
 """Not one of `ROWS`, because neither Postfix nor an older build can run it."""
+HTTP_ROW: Final = "http"
+"""Likewise."""
 IDLE_S: Final = 10.0
 SETTLE_S: Final = 6.0  # a node is idle only some seconds after its last entry or pause
 SENDMAIL_CALLS: Final = 15
@@ -157,7 +160,7 @@ class Rounds:
         verified = workload.filters is Filters.SENDER_CHECKS
         if verified or self.signs_all:
             sent = [signed(letter, self._signer) for letter in sent]
-        clients = Clients(workload, system.hosts_from_leader())
+        clients = Clients(workload, system.hosts_from_leader(), system.token if isinstance(system, Nodes) else "")
         self._run(clients.connect())
         gc.collect()  # between the runs only: see `set_up`
         with system.costs(self._plan.figures.warnings) as spent:
@@ -252,7 +255,7 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
             if is_as_init:
                 more = as_init()
             clusters = [
-                nodes(name, program, place / name, keys, number, more=more)
+                nodes(name, program, place / name, keys, number, more=more, takes_http=HTTP_ROW in chosen)
                 for number, (name, program) in enumerate(builds.items())
             ]
             has_peer = with_postfix and not set(chosen) <= {"idle", "workers"}
@@ -285,6 +288,8 @@ def _workloads_of(row: str) -> dict[str, Workload]:
         return KEYED
     if row == PROGRAM_ROW:
         return POSTED
+    if row == HTTP_ROW:
+        return BY_HTTP
     if row in KEYED:
         return {row: KEYED[row]}
     return {row: WORKLOADS[WITH_WORKERS[row][0] if row in WITH_WORKERS else row]}
@@ -325,7 +330,7 @@ def run_inside(parser: argparse.ArgumentParser, run: Callable[[BenchPlan, argpar
 def main() -> int:
     """Measure the rows that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("rows", nargs="+", choices=(*ROWS, PROGRAM_ROW))
+    parser.add_argument("rows", nargs="+", choices=(*ROWS, PROGRAM_ROW, HTTP_ROW))
     parser.add_argument("--program", type=Path, default=THIS_BUILD)
     parser.add_argument("--against", type=Path)
     parser.add_argument("--control", type=Path)

@@ -138,10 +138,24 @@ def measure_program(plan: BenchPlan) -> None:
     Raises:
         BenchFailed: as `measure`.
     """
+    _measure_alone(plan, rounds.PROGRAM_ROW, "smtpraft.real.to-")
+
+
+def measure_http(plan: BenchPlan) -> None:
+    """Measure the mail of `app` and `submission` by SMTP and by HTTP. The rows are those of `workloads.BY_HTTP`.
+
+    Raises:
+        BenchFailed: as `measure`.
+    """
+    _measure_alone(plan, rounds.HTTP_ROW, "smtpraft.real.http")
+
+
+def _measure_alone(plan: BenchPlan, row: str, figures: str) -> None:
+    """Measure a row that only this build can run. `figures` is the start of the names of its figures."""
     if reason := why_not():
-        plan.figures.reasons["smtpraft.real.to-"] = reason
+        plan.figures.reasons[figures] = reason
         return
-    found = run_isolated(plan, rounds, rounds.PROGRAM_ROW, "--without-postfix")
+    found = run_isolated(plan, rounds, row, "--without-postfix")
     plan.figures.values |= found.values
     plan.figures.warnings += dict.fromkeys(found.warnings)
 

@@ -220,6 +220,8 @@ class Nodes(Build):
     """A build's three nodes, set up for real mail."""
 
     users: Sequence[str] = (USER,)
+    token = ""
+    """Of the role `send`, if the nodes take mail by HTTP."""
 
     def __init__(
         self,
@@ -234,6 +236,7 @@ class Nodes(Build):
         tls_group: str,
         pauses: bool,
         more: Mapping[str, str] | None = None,
+        takes_http: bool = False,
     ) -> None:
         """`number` selects the nodes' addresses, and `more` adds to their environment.
 
@@ -243,6 +246,7 @@ class Nodes(Build):
         sendmail = launcher.sendmail_of(program, directory / "package")
         self.sendmail: Sequence[str] = [*sendmail, "--servers", f"{self.hosts[0]}:{SMTP_PORT}"]
         self._program = program
+        self._takes_http = takes_http
         self._keys = keys
         environ = {**_with_routes(_ROUTES), "SMTPRAFT_SMTP__WORKERS": str(workers), **(more or {})}
         if tls_group:
@@ -265,7 +269,8 @@ class Nodes(Build):
     def _settings(self, node: DemoNode, secret: Path, sink_port: int) -> str:
         peers = json.dumps([f"{peer.id}={LOCALHOST}:{peer.cluster_port}" for peer in self.nodes if peer is not node])
         host = self.hosts[self.nodes.index(node)]
-        return _NODE.format(node=node, peers=peers, secret=secret, host=host, keys=self._keys)
+        send = f'\n[send]\nlisten = ["{host}:{network.HTTPS_PORT}"]\n' if self._takes_http else ""
+        return _NODE.format(node=node, peers=peers, secret=secret, host=host, keys=self._keys) + send
 
     def begin(self) -> None:
         """Start the nodes and add the users. They share one rspamd, as they share one machine."""
@@ -282,6 +287,16 @@ class Nodes(Build):
         if self.name == WITH_SUPPRESSION:
             command = ("list", "import", "suppressed", "-", "--expire", "30d", "--endpoints", endpoint)
             network.call(self._program, *command, text=rules.dead_addresses())
+        if self._takes_http:
+            self._add_token()
+
+    def _add_token(self) -> None:
+        """Make a token for `USER`. That needs an admin token, so the nodes are asked at their sockets from now on."""
+        for node in self.nodes:
+            node.admin_socket = node.directory / "data" / "admin.sock"
+        at = ("--endpoints", self.nodes[0].endpoint)
+        network.call(self._program, "secret", "new-token", *at)
+        self.token = network.call(self._program, "token", "add", "bench", "--role=send", f"--login={USER}", *at).strip()
 
     def adopt_settings(self) -> None:
         """Move the running nodes' settings and keys into the cluster's document, as `smtpraft init` does."""

@@ -80,6 +80,10 @@ class Workload:
     """True if each RCPT repeats its address as ORCPT, as Postfix does."""
     relayed_domain: str = RELAYED_DOMAIN
     """Selects the route of relayed mail."""
+    by_http: bool = False
+    """True if the user posts each message to `/v1/messages`."""
+    as_json: bool = False
+    """True if such a message is posted as JSON, and not whole."""
 
 
 _MX: Final = Workload(MailPath.INBOUND, messages=600, clients=20, sigma=1.7, reconnects=True, has_authors=True)
@@ -109,6 +113,14 @@ KEYED: Final = {
 """The workloads of the row `keyed`. They are compared with the first, so each round runs them all."""
 POSTED: Final = {"to-smtp": _RELAY, "to-http": replace(_RELAY, relayed_domain=PROGRAM_DOMAIN)}
 """The workloads of the suite `program`: `relay`, and the same mail for a route to a program."""
+BY_HTTP: Final = {
+    "smtp-app": WORKLOADS["app"],
+    "http": replace(WORKLOADS["app"], by_http=True, as_json=True),
+    "smtp-kept": _SUBMISSION,
+    "http-kept": replace(_SUBMISSION, by_http=True, as_json=True),
+    "http-whole": replace(_SUBMISSION, by_http=True),
+}
+"""The workloads of the suite `http`: `app` and `submission`, and the same mail by HTTP."""
 
 
 class Letter(NamedTuple):

@@ -165,7 +165,7 @@ def _has_empty_queue(node: DemoNode) -> bool:
 
 def _get(node: DemoNode, path: str) -> HttpResponse:
     try:
-        return ApiClient([], timeout_s=10.0).ask(f"127.0.0.1:{node.admin_port}", "GET", path)
+        return ApiClient([], timeout_s=10.0).ask(node.endpoint, "GET", path)
     except EndpointError:
         raise BenchFailed(f"{node.id} does not answer\n{node.log_tail()}") from None
 

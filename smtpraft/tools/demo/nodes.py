@@ -44,7 +44,12 @@ class DemoNode:
     """A command prefix that execs the node, such as `nice`."""
     program: Sequence[str] = tuple(command_of("smtpraft"))
     admin_socket: Path | None = None
-    """If set, `status` asks there, where no token is needed."""
+    """If set, it is the `endpoint`: no token is needed there."""
+
+    @property
+    def endpoint(self) -> str:
+        """Where to ask the node's API."""
+        return f"unix:{self.admin_socket}" if self.admin_socket else f"127.0.0.1:{self.admin_port}"
 
     @property
     def running(self) -> bool:
@@ -72,9 +77,8 @@ class DemoNode:
 
     def status(self) -> Json | None:
         """Return the node's `/v1/status`, or None if it does not answer."""
-        endpoint = f"unix:{self.admin_socket}" if self.admin_socket else f"127.0.0.1:{self.admin_port}"
         try:
-            answer = ApiClient([], timeout_s=2.0).ask(endpoint, "GET", "/v1/status")
+            answer = ApiClient([], timeout_s=2.0).ask(self.endpoint, "GET", "/v1/status")
         except EndpointError:
             return None
         return answer.json() if answer.status == 200 else None

@@ -55,6 +55,10 @@ def test_all_mail_reaches_the_program_and_each_delivery_to_the_store_has_its_cop
     assert "CPU with mailbox copies" in tables
 
 
+def test_all_mail_that_is_posted_arrives_signed() -> None:
+    assert "http-kept: messages/s by HTTP" in trial("benches.system", "--only=http")
+
+
 def test_a_large_message_reaches_the_slow_program() -> None:
     tables = trial("benches.system.mixed", "--loads=program", "--scale=0.03", "--systems=smtpraft,postfix")
     assert re.search(r"^program +smtpraft +[\d.]+ s ", tables, re.MULTILINE)

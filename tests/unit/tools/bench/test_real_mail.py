@@ -18,7 +18,7 @@ from benches.system.realmail import network, tables
 from benches.system.realmail.receiver import Arrival, ProgramSession, ReceivingSession, SmartHostSession, account
 from benches.system.realmail.rounds import ROWS, WITH_WORKERS
 from benches.system.realmail.slowdown import SlowClock, own_group, slow_machines
-from benches.system.realmail.workloads import KEYED, POSTED, SIZES_COUNT, WORKLOADS, letters
+from benches.system.realmail.workloads import BY_HTTP, KEYED, POSTED, SIZES_COUNT, WORKLOADS, letters
 from smtpraft.tools.bench.figures import Figures
 from smtpraft.tools.bench.suite import BenchFailed
 from smtpraft.tools.bench.targets import rows
@@ -111,9 +111,9 @@ def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
 
 
 def test_every_row_has_a_target() -> None:
-    """`large` and the rows with workers only compare builds."""
+    """`large` and the rows with workers only compare builds, and `http-whole` only shows what composing costs."""
     named = {name.split(".")[2] for row in rows() for name in (row.figure, *row.over) if "smtpraft.real." in name}
-    assert named == {*ROWS, *KEYED, *POSTED} - {"keyed", "large", *WITH_WORKERS}
+    assert named == {*ROWS, *KEYED, *POSTED, *BY_HTTP} - {"keyed", "large", "http-whole", *WITH_WORKERS}
 
 
 def test_keyed_mail_differs_from_its_baseline_by_a_key_that_never_recurs() -> None:
