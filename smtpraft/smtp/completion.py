@@ -58,9 +58,8 @@ def completion_of(content: list[bytes], has_login: bool) -> Completion | None:
     return Completion(lacks_date, lacks_message_id, lacks_from, not has_fields, offset)
 
 
-def naming_author(content: list[bytes], has_login: bool, sender: str, hostname: str) -> list[bytes]:
-    """Return the text that names the author of a message: `content`, or the `From:` field that it will get."""
-    completion = completion_of(content, has_login)
+def naming_author(content: list[bytes], completion: Completion | None, sender: str, hostname: str) -> list[bytes]:
+    """Return the text that names the author of a message: `content`, or the `From:` field that `completion` adds."""
     return [_from_field(sender, hostname).encode()] if completion and completion.lacks_from else content
 
 

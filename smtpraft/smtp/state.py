@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from smtpraft.policy.logins.bans import network_of
 from smtpraft.policy.logins.conversation import Logins
 from smtpraft.policy.recipients.lookup import ROLE_ADDRESSES
@@ -169,23 +171,61 @@ class Client:
             self.filtering = None
 
 
-class Transaction:
-    """The message that a client is sending. What aiosmtpd's `Envelope` also has is named as there."""
+class Transaction(msgspec.Struct, eq=False, dict=True):
+    """The message that a client is sending. What aiosmtpd's `Envelope` also has is named as there.
+
+    A filter may add attributes of its own.
+    """
+
+    mail_from: str | None = None
+    """None before MAIL, and "" for the null reverse-path."""
+    mail_options: list[str] = []
+    smtp_utf8: bool = False
+    rcpt_tos: list[str] = []
+    rcpt_options: list[str] = []
+    size_declared_bytes: int = 0
+    returned: str = ""
+    envelope_id: str = ""
+    dsn: dict[str, tuple[str, str]] = {}
+    """The NOTIFY and ORCPT parameters, by address, of the recipients that had any."""
+    body_8bitmime: bool = False
+    originals: dict[str, str] = {}
+    """Maps the target of an alias to the address that the client gave in RCPT."""
+    overlapping: dict[str, Sequence[str]] = {}
+    """The targets of the aliases that lead to a recipient that was there before, and those of `replaced`."""
+    expanded: dict[str, RecipientAnswer] = {}
+    """The result of the lookup, for each address that leads to any other."""
+    sender_outside: str = ""
+    """The reverse-path for recipients outside the local domains; if empty, `mail_from` is used."""
+    recipients_seen: set[tuple[str, str]] = set()
+    """Local part and canonical domain of each accepted RCPT, to detect repeats."""
+    has_rcpt: bool = False
+    """True once the client has sent RCPT, whether or not it was accepted."""
+    content_blocks: list[bytes] = []
+    """The content. Set at the final dot, and emptied when the message is submitted."""
+    chunks: Chunks | None = None
+    """The content received by BDAT so far."""
+    content_ascii: bool = True
+    in_lane: bool = False
+    """True if the message was submitted as one entry, on the fast path (`cluster.commands.lane`)."""
+    handed_over: bool = False
+    """True once the message may be committed. From then on only the cluster's result may be reported."""
+    size_bytes: int = 0
 
     authors: tuple[str, ...] = ()
     """The `From:` addresses for which a user's message may be signed. Set by `AuthorCheck`."""
 
-    written_sender = ""
+    written_sender: str = ""
     """The reverse-path of MAIL. Filters and rules may change `mail_from`."""
-    written_header = b""
+    written_header: bytes = b""
     """The header section before filters and rules, if `AuthorCheck` may need it."""
 
-    message_id = ""
+    message_id: str = ""
     """The `Message-ID:` field, once the content is complete."""
     summary: HeaderSummary = NO_SUMMARY
     """Set at the final dot, before filters and rules change the header."""
 
-    fingerprint = b""
+    fingerprint: bytes = b""
     """Set by `RepeatKey` if the message has a key against repeats."""
 
     report_addresses: Mapping[str, RecipientAnswer] = MappingProxyType({})
@@ -193,30 +233,30 @@ class Transaction:
     reports: tuple[MailReport, ...] = ()
     """Set by `ReadReport`."""
 
-    recipients_bytes = 0
+    recipients_bytes: int = 0
     """An upper bound for the size of the recipients in the message's log entry."""
 
     # Set from the results of the filter process.
-    trace = ""
+    trace: str = ""
     """The transaction id, if it was needed before the commit."""
-    trace_fields = b""
+    trace_fields: bytes = b""
     """Header fields that go above our `Received:` line."""
-    spf_passed = False
-    is_listed = False
+    spf_passed: bool = False
+    is_listed: bool = False
     """True if a block list names the client."""
-    is_discarded = False
+    is_discarded: bool = False
     """True if a filter or a rule has discarded the message for all of its recipients."""
-    held = ""
+    held: str = ""
     """The reason for which the message is quarantined, if it is."""
     filtered: Sequence[tuple[str, tuple[str, str]]] | None = None
     """The recipients with their DSN parameters, if the filters have changed them."""
     replaced: Sequence[str] = ()
     """The recipients that the filters have removed, if they have added others."""
-    dmarc = ""
+    dmarc: str = ""
     """The DMARC policy under which the message has failed, if it has."""
-    spf = ""
+    spf: str = ""
     """The SPF result, once the message is complete, if the sender was checked."""
-    sender_results = ""
+    sender_results: str = ""
     """The results of the sender checks, as in `spf=pass dkim=none dmarc=fail`."""
 
     # Set from the rules.
@@ -227,11 +267,11 @@ class Transaction:
 
     The name is "" for a recipient that a filter has removed.
     """
-    rewritten_sender = ""
+    rewritten_sender: str = ""
     """The reverse-path that the rules make of the written one, as far as it is known. It may be empty if they agree."""
-    is_sender_open = False
+    is_sender_open: bool = False
     """True if a rule may still rewrite a user's reverse-path at the final dot."""
-    redirected_to = ""
+    redirected_to: str = ""
     """The address that takes the place of the current RCPT, if any."""
     rules: tuple[str, ...] = ()
     """The names of the rules that have acted."""
@@ -246,47 +286,12 @@ class Transaction:
     """The names of the rules that set these two."""
     copies: Sequence[str] = ()
     """The recipients of hidden copies."""
-    copy_count = 0
+    copy_count: int = 0
     """The number of hidden copies, which are at the end of `rcpt_tos`."""
     redirects: Mapping[str, str] = MappingProxyType({})
     """Maps a recipient, as written, to the address that takes its place."""
-    is_readdressed = False
+    is_readdressed: bool = False
     """True if `mail_from` has changed since the recipients were looked up."""
-
-    def __init__(self) -> None:
-        self.mail_from: str | None = None
-        """None before MAIL, and "" for the null reverse-path."""
-        self.mail_options: list[str] = []
-        self.smtp_utf8 = False
-        self.rcpt_tos: list[str] = []
-        self.rcpt_options: list[str] = []
-        self.size_declared_bytes = 0
-        self.returned = self.envelope_id = ""
-        self.dsn: dict[str, tuple[str, str]] = {}
-        """The NOTIFY and ORCPT parameters, by address, of the recipients that had any."""
-        self.body_8bitmime = False
-        self.originals: dict[str, str] = {}
-        """Maps the target of an alias to the address that the client gave in RCPT."""
-        self.overlapping: dict[str, Sequence[str]] = {}
-        """The targets of the aliases that lead to a recipient that was there before, and those of `replaced`."""
-        self.expanded: dict[str, RecipientAnswer] = {}
-        """The result of the lookup, for each address that leads to any other."""
-        self.sender_outside = ""
-        """The reverse-path for recipients outside the local domains; if empty, `mail_from` is used."""
-        self.recipients_seen: set[tuple[str, str]] = set()
-        """Local part and canonical domain of each accepted RCPT, to detect repeats."""
-        self.has_rcpt = False
-        """True once the client has sent RCPT, whether or not it was accepted."""
-        self.content_blocks: list[bytes] = []
-        """The content. Set at the final dot, and emptied when the message is submitted."""
-        self.chunks: Chunks | None = None
-        """The content received by BDAT so far."""
-        self.content_ascii = True
-        self.in_lane = False
-        """True if the message was submitted as one entry, on the fast path (`cluster.commands.lane`)."""
-        self.handed_over = False
-        """True once the message may be committed. From then on only the cluster's result may be reported."""
-        self.size_bytes = 0
 
     on_end: Callable[[int], None] | None = None
     """Called once, when the transaction ends, with the number of its recipients whose mail may have been accepted."""

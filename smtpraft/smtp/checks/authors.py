@@ -23,7 +23,7 @@ from smtpraft.policy.recipients.result import Recipients
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import section_of
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup
-from smtpraft.smtp.completion import naming_author
+from smtpraft.smtp.completion import completion_of, naming_author
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client, Transaction
@@ -57,7 +57,8 @@ class AuthorCheck(SmtpCheck):
         return client.user != ""
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
-        author = naming_author(envelope.content_blocks, True, envelope.mail_from or "", self.settings.hostname)
+        completion = completion_of(envelope.content_blocks, True)
+        author = naming_author(envelope.content_blocks, completion, envelope.mail_from or "", self.settings.hostname)
         has_key = self.signing is not None and self.signing.has_key_for(author)
         if envelope.is_discarded or not (has_key or self._refuses):
             return PASS
