@@ -92,10 +92,11 @@ def parse_mail(argument: str, rights: Rights = STRANGER, takes_dsn: Callable[[],
     returned = envelope_id = ""
     seen = set()
     for number, option in enumerate(options):
-        keyword, equals, value = option.partition("=")
-        if not _KEYWORD.fullmatch(keyword) or (equals and not _VALUE.fullmatch(value)):
+        written, equals, value = option.partition("=")
+        if not _KEYWORD.fullmatch(written) or (equals and not _VALUE.fullmatch(value)):
             raise CommandRefused("501 5.5.4 Error: bad MAIL parameter syntax")
-        if keyword != (keyword := keyword.upper()):
+        keyword = written.upper()
+        if keyword != written:
             options[number] = f"{keyword}{equals}{value}"
         if keyword in seen:
             raise CommandRefused("501 5.5.4 Error: MAIL parameter given twice")

@@ -32,10 +32,11 @@ _new_tuple: Final = tuple.__new__  # makes a named tuple without its `__new__`, 
 class ServerParser:
     """Turns the bytes of one protocol into replies."""
 
-    closing_code = 0
-    """The code of a reply after which the server closes the connection, if the protocol has one."""
-    stray = b""
-    """The start of the last text that was skipped between replies, if any."""
+    def __init__(self, closing_code: int = 0) -> None:
+        self.closing_code = closing_code
+        """The code of a reply after which the server closes the connection, if the protocol has one."""
+        self.stray = b""
+        """The start of the last text that was skipped between replies, if any."""
 
     @property
     def is_empty(self) -> bool:
@@ -51,8 +52,8 @@ class ServerParser:
         raise NotImplementedError
 
 
-class ServerChannel(asyncio.Protocol):
-    """The state of one connection, and the methods of its `asyncio.Protocol`."""
+class ServerChannel:
+    """The state of one connection, and the methods of an `asyncio.Protocol`, which a compiled class cannot extend."""
 
     def __init__(self, parser: ServerParser) -> None:
         self._loop = asyncio.get_running_loop()
@@ -157,6 +158,32 @@ class ServerChannel(asyncio.Protocol):
         self._patience_s = timeout_s
         self._deadline = self._loop.time() + timeout_s
 
+    def wait_longer(self, timeout_s: float) -> None:
+        """Give the running wait a new timeout. For `_on_late`."""
+        self.expect(timeout_s)
+        self._watch()
+
+    def _changed(self) -> asyncio.Future[None]:
+        """Return a future for the wanted replies, a disconnect or a drained buffer. The caller resets `_waiter`.
+
+        At the deadline, the connection is broken.
+        """
+        self._watch()
+        self._waiter = self._loop.create_future()
+        return self._waiter
+
+    def _take_replies(self, count: int) -> list[Reply]:
+        """Remove and return the next `count` replies, or as many as have come."""
+        unread = self.replies
+        replies: list[Reply] = []
+        while unread and len(replies) < count:
+            replies.append(unread.popleft())
+        if replies and replies[-1].code == self._parser.closing_code:
+            self._close(f"connection closed by the server ({replies[-1].code})")
+        if self._parser.stray and len(replies) < count:
+            return []  # the skipped text may have been a reply, so the others cannot be matched to their commands
+        return replies
+
     def _watch(self) -> None:
         # One timer serves many waits: it checks the deadline when it fires, and is reset only for an earlier one.
         if not self._broken and (self._timer is None or self._deadline < self._timer_at):
@@ -229,7 +256,7 @@ class ServerChannel(asyncio.Protocol):
 
     def _count_unread(self) -> int:
         self._uncounted_bytes = 0
-        return sum(len(reply.text) for reply in self.replies)
+        return sum([len(reply.text) for reply in self.replies])
 
     def eof_received(self) -> bool:
         self._break("lost connection")
@@ -261,9 +288,8 @@ class ReplyParser(ServerParser):
     replies it is skipped. Either way it counts against the limits of a reply.
     """
 
-    closing_code = 421  # RFC 5321 §3.8
-
     def __init__(self) -> None:
+        ServerParser.__init__(self, closing_code=421)  # RFC 5321 §3.8
         self._rest = b""
         self._lines: list[bytes] = []
         self._line_count = 0

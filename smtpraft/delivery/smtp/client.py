@@ -230,8 +230,7 @@ class SmtpConnection(OutgoingSession):
         """Give back a follower that has waited for `PATIENCE_S`, and go on waiting for the reply to the dot."""
         self.is_spent = True  # the server has the follower's envelope, but no text will come
         self.has_follower = False
-        self.expect(self.timeouts.dot_s - PATIENCE_S)
-        self._watch()
+        self.wait_longer(self.timeouts.dot_s - PATIENCE_S)
         followers.give_back(follower)
 
     async def verify(self, recipients: Sequence[str], sender: str = "") -> list[RecipientResult]:

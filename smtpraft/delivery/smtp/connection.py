@@ -57,7 +57,7 @@ CONTACT_POLL_S: Final = 0.02
 FULL_POLL_S: Final = 0.01  # the dot bypasses the transport, so there is no callback when the socket has room
 
 
-class OutgoingConnection(ServerChannel):
+class OutgoingConnection(ServerChannel, asyncio.Protocol):
     """One connection, for one coroutine at a time. End it with `quit` or `abort`."""
 
     def __init__(self, server: Server, timeouts: Timeouts, parser: ServerParser) -> None:
@@ -183,8 +183,7 @@ class OutgoingConnection(ServerChannel):
 
     async def _answers(self, count: int, timeout_s: float) -> list[Reply]:
         """Wait for `count` replies, up to `timeout_s` for each. Return fewer if the connection ends or times out."""
-        unread = self.replies
-        if len(unread) < count:
+        if len(self.replies) < count:
             self.expect(timeout_s)
             self._wanted = count
             try:
@@ -192,14 +191,7 @@ class OutgoingConnection(ServerChannel):
                     await self._changed()
             finally:
                 self._waiter = None
-        replies: list[Reply] = []
-        while unread and len(replies) < count:
-            replies.append(unread.popleft())
-        if replies and replies[-1].code == self._parser.closing_code:
-            self._close(f"connection closed by the server ({replies[-1].code})")
-        if self._parser.stray and len(replies) < count:
-            return []  # the skipped text may have been a reply, so the others cannot be matched to their commands
-        return replies
+        return self._take_replies(count)
 
     async def _flushed(self) -> None:
         """Wait until the kernel has taken all data, or the server replies or disconnects."""
@@ -210,15 +202,6 @@ class OutgoingConnection(ServerChannel):
                 await self._changed()
         finally:
             self._waiter = None
-
-    def _changed(self) -> asyncio.Future[None]:
-        """Return a future for the wanted replies, a disconnect or a drained buffer. The caller resets `_waiter`.
-
-        At the deadline, the connection is broken.
-        """
-        self._watch()
-        self._waiter = self._loop.create_future()
-        return self._waiter
 
     # --- Sending a text
 

@@ -70,8 +70,6 @@ class SmtpTransaction:
     behind them.
     """
 
-    __slots__ = ("_answers", "_asked", "_is_lmtp", "_passed_dsn", "_peer", "commands", "form", "has_begun", "mail")
-
     def __init__(self, mail: OutgoingMail, form: Form, extensions: Extensions, peer: str, lmtp: bool = False) -> None:
         """`form` is the text as this server gets it; `mail.text` is not used."""
         self.mail = mail
@@ -126,7 +124,7 @@ class SmtpTransaction:
         left = len(self.commands) - len(replies)
         if not left or (replies and (replies[-1].code == 421 or not replies[0].is_positive)):
             return None
-        if left == 1 and not any(reply.is_positive for reply in replies[1:]):
+        if left == 1 and not _has_accepted(replies):
             return None  # DATA needs an accepted recipient
         return self.commands[len(replies)]
 
@@ -156,8 +154,7 @@ class SmtpTransaction:
         for number in range(1, len(replies)):
             if replies[number].code >= 300:
                 answer = answer_of(replies[number], RCPT)
-                is_any_accepted = any(reply.is_positive for reply in replies[1:])
-                self._answers[self._asked[number - 1]] = _not_now(answer) if is_any_accepted else answer
+                self._answers[self._asked[number - 1]] = _not_now(answer) if _has_accepted(replies) else answer
         if len(replies) <= len(self._asked):
             self.settle(gone(f"{why} while waiting for the answer to {RCPT}", RCPT))
 
@@ -284,6 +281,11 @@ def _rcpt_parameters(dsn: DsnRequest, place: int, extensions: Extensions) -> byt
     if not (original.isascii() or extensions.smtputf8):
         original = ""
     return (f" NOTIFY={notify}" if notify else "").encode() + (f" ORCPT={original}" if original else "").encode()
+
+
+def _has_accepted(replies: Sequence[Reply]) -> bool:
+    """True if a recipient was accepted. `replies` are those to MAIL and to RCPT commands."""
+    return any(reply.is_positive for reply in replies[1:])
 
 
 def _not_now(answer: RecipientResult) -> RecipientResult:

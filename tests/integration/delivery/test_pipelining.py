@@ -12,9 +12,8 @@ from typing import Any
 import pytest
 
 from smtpraft.delivery import laststep
-from smtpraft.delivery.smtp import client
+from smtpraft.delivery.smtp import client, transaction
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.transaction import DotStuffer
 from smtpraft.workers.outgoing.permits import PermitReader
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import DeliveryRig
@@ -302,8 +301,8 @@ async def test_real_mail_needs_no_full_attempt_and_is_stuffed_once(
     rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, slow: list[str], tls: ssl.SSLContext | None, lmtp: bool
 ) -> None:
     stuffed: list[bytes] = []
-    block = DotStuffer.block
-    monkeypatch.setattr(DotStuffer, "block", lambda stuffer, data: stuffed.append(data) or block(stuffer, data))
+    stuff = transaction.stuffed
+    monkeypatch.setattr(transaction, "stuffed", lambda data, begins: stuffed.append(data) or stuff(data, begins))
     texts = [CONTENT, *map(text_of, (14_000, 16_384, 20_000, 70_000, 262_144)), CONTENT + "Grüße\r\n".encode()]
     recipients = ["a@example.org", "b@example.org", "c@example.org"]
     for text in texts:
