@@ -54,6 +54,7 @@ _SHORT_LINE_CHARS: Final = 78
 _VALUE: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[{,]', re.DOTALL)
 _CONTROL: Final = re.compile("[\x00-\x08\x0a-\x1f\x7f\x85\u2028\u2029]")
 _QUOTED: Final = re.compile(r'"(?:[^"\\]|\\.)*+"')
+_NAMED: Final = re.compile(r"([^<]++)(<[!-;=?-~]++>)")
 _ADDRESS_IN_NAME: Final = re.compile(r"\S@\S")
 _FIELD_NAME: Final = re.compile(r"[!-9;-~]{1,76}")  # RFC 5322 §3.6.8
 _WORD: Final = r"[\w!#$&^.+-]++"
@@ -219,7 +220,11 @@ def _name_and_address(place: str, text: str) -> tuple[str, str]:
     is_quoted = _QUOTED.fullmatch(name) is not None
     if not split(address)[1] or (not is_quoted and name != written and _ADDRESS_IN_NAME.search(name)):
         raise ApiError(400, f"{place}: {text!r} is not one address; write ann@example.org or Ann <ann@example.org>")
-    return unquote(name) if is_quoted else name, address
+    return _unquoted(name), address
+
+
+def _unquoted(name: str) -> str:
+    return unquote(name) if _QUOTED.fullmatch(name) else name
 
 
 def _is_plain(text: str) -> bool:
@@ -234,7 +239,8 @@ def _phrase(name: str) -> str:
 def _folded(name: str, text: str, charset: str) -> str:
     if charset == "us-ascii" and len(name) + len(": ") + len(text) <= _SHORT_LINE_CHARS:
         return text
-    return Header(text, charset, _SHORT_LINE_CHARS - 2, name).encode(splitchars=" \t", linesep="\r\n")
+    folded = Header(text, charset, _SHORT_LINE_CHARS - 2, name).encode(splitchars=" \t", linesep="\r\n")
+    return folded.lstrip()  # some readers take a fold before a long first word for a part of the value
 
 
 def _fits_lines(name: str, folded: str) -> bool:
@@ -255,7 +261,12 @@ def _further_field(name: str, value: str) -> str:
     if advice := _OWN_FIELDS.get(name.lower()):
         raise ApiError(400, f"headers: {name} cannot be set here; {advice}")
     value = _line(f"headers: {name}", value, FIELD_CHARS_MAX)
-    folded = _folded(name, value, "us-ascii" if value.isascii() else "utf-8")
+    if value.isascii():
+        folded = _folded(name, value, "us-ascii")
+    elif named := _NAMED.fullmatch(value):  # as in `Sender:` and `List-Id:`, where only the name may be encoded
+        folded = f"{_folded(name, _unquoted(named[1].rstrip()), 'utf-8')}\r\n {named[2]}"
+    else:
+        folded = _folded(name, value, "utf-8")
     if not _fits_lines(name, folded):
         raise ApiError(400, f"headers: {name} has a word that does not fit a line of {LINE_CHARS_MAX} characters")
     return folded

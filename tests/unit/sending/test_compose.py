@@ -79,6 +79,20 @@ def test_a_long_subject_is_folded(subject: str) -> None:
     assert parsed({"subject": subject})["Subject"] == subject
 
 
+def test_a_long_first_word_stays_on_the_line_of_its_field() -> None:
+    value = f"<https://example.org/{'x' * 90}>"
+    message = parsed({"subject": value, "headers": {"List-Unsubscribe": value}})
+    assert message["Subject"] == message["List-Unsubscribe"] == value
+
+
+@pytest.mark.parametrize("name", ["Müller, Jürgen", '"Müller, Jürgen"'])
+def test_a_further_field_keeps_the_address_behind_an_encoded_name(name: str) -> None:
+    body = {"headers": {"Sender": f"{name} <j@example.org>", "List-Id": "Bücher <books.example.org>"}}
+    sender = parsed(body)["Sender"].address
+    assert (sender.display_name, sender.addr_spec) == ("Müller, Jürgen", "j@example.org")
+    assert b" <books.example.org>\r\n" in composed(body)[1]
+
+
 def test_the_envelope_has_all_recipients_and_the_header_no_hidden_one() -> None:
     body = {"to": ['"Doe, J." <j@bücher.example>', " k@example.net "], "cc": "c@example.net", "bcc": "B <b@b.example>"}
     head, text = composed(body | {"reply_to": "r@example.org", "headers": {"List-Unsubscribe": "<https://a.example>"}})
