@@ -6,6 +6,9 @@ return path names. `spool/history/reports.py` compares both with the original wh
 A complaint is linked by the first of our return paths that it mentions, never by `Message-ID:`, which clients choose.
 Unless `complaints@` has an alias or a mailbox, the complaint then goes where mail for that return path goes. Other
 mail for `complaints@`, such as a provider's request to confirm the address, goes to the postmaster.
+
+A report is accepted even if the original sender has no mailbox, and its own sender may be forged. So it goes on with
+`NOTIFY=NEVER`.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from smtpraft.policy.recipients import returnpath
 from smtpraft.protocols.mail.mailbox import split
 from smtpraft.protocols.mail.reports import read_report
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict
-from smtpraft.smtp.checks.readdress import RecipientHandler, looked_up, recipient_key
+from smtpraft.smtp.checks.readdress import NO_NOTICES, RecipientHandler, looked_up, recipient_key
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.state import Client, Transaction
 from smtpraft.smtp.statistics import SmtpStatistics
@@ -54,6 +57,7 @@ class ReadReport(SmtpCheck):
                     path, original = mentioned, answer.original
                     break
         for address, answer in answers.items():
+            envelope.dsn.update(dict.fromkeys(answer.addresses, NO_NOTICES))
             if answer.needs_target:
                 target = path or f"postmaster@{split(answer.addresses[0])[1]}"
                 envelope.redirects = {**envelope.redirects, "@".join(filter(None, recipient_key(address))): target}
