@@ -8,6 +8,7 @@ V2  Then all accepted mail arrives within `ARRIVE_S`, also that of the minority.
 V3  Leadership does not race: a second has at most `ELECTIONS_MAX` elections, whatever happens.
 
 Time does not count while a narrow link carries a backlog, or while the operator's order to stand aside is in the way.
+These excuses end after `EXCUSED_S_MAX`, plus the time that the link needs to carry once what a sound node had missed.
 """
 
 from __future__ import annotations
@@ -73,8 +74,10 @@ class Liveness:
         story = f"sound are {', '.join(host.id for host in sound)}"
         world.note("-", "liveness", story)
         self._rounds, self._watched, self._probe_at = [], sound, 0
+        begun_us = world.timeline.now
         if not self._within(ACCEPT_S, self._have_all_accepted):
-            raise Violation("V1", f"{story}, and not all of them accept within {ACCEPT_S} s: {self._states()}")
+            limit = f"{ACCEPT_S} s ({(world.timeline.now - begun_us) // S} s with the excused time)"
+            raise Violation("V1", f"{story}, and not all of them accept within {limit}: {self._states()}")
         self._probe_at = -1
         traffic = self._traffic
         if traffic is not None and not self._within(ARRIVE_S, lambda: traffic.checker.settled):
@@ -197,13 +200,25 @@ class Liveness:
         return lambda: write.outcome == "done"
 
     def _within(self, limit_s: int, condition: Callable[[], bool]) -> bool:
-        counted_us = 0
-        for _ in range((limit_s + EXCUSED_S_MAX) * S // STEP_US):
-            if condition() or counted_us >= limit_s * S:
+        timeline, commit_index = self._world.timeline, self._world.invariants.commit_index
+        latest_us = timeline.now + (limit_s + EXCUSED_S_MAX) * S
+        counted_us = catch_up_us = 0
+        while not condition() and counted_us < limit_s * S:
+            catch_up_us = max(catch_up_us, self._catch_up_us(commit_index))  # a node may be restarting at first
+            if timeline.now >= latest_us + catch_up_us:
                 break
             self._wait(STEP_US)
             counted_us += 0 if self._is_excused() else STEP_US
         return condition()
+
+    def _catch_up_us(self, index: int) -> int:
+        """Return the time that a narrow link needs to bring the shortest log of a watched node up to `index`."""
+        logs = [host.process.log for host in self._watched if host.process is not None]
+        stored_index = min((log.last_index for log in logs), default=index)
+        # A snapshot brings what the others have compacted.
+        missed = ((log, max(stored_index + 1, log.first_index)) for log in logs if log.last_index >= index)
+        sizes_bytes = (log.size_bytes(first, index) for log, first in missed if first <= index)
+        return self._world.network.streams.line_us(max(sizes_bytes, default=0))
 
     def _has_backlog(self) -> bool:
         network = self._world.network

@@ -62,6 +62,10 @@ class Streams:
         links = (link for link, is_control in self._streams if not is_control and link not in self.small_mtu)
         return [link for link in links if self.bits_per_s.keys().isdisjoint(link)]
 
+    def line_us(self, size_bytes: int) -> int:
+        """Return the time that the narrow line needs for so many bytes of entries; 0 if the line is not narrow."""
+        return size_bytes * SCALE * 8 * S // self.line_bits_per_s if self.line_bits_per_s else 0
+
     def send(
         self, link: Link, is_control: bool, size_bytes: int, deliver: Callable[[], object], *, is_small: bool = True
     ) -> None:
