@@ -29,7 +29,7 @@ from tests.rig.cluster.commands import run, smtpraft, typed
 from tests.rig.cluster.forking import Forked
 from tests.rig.cluster.machines import loopback_machines
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
-from tests.rig.cluster.previous import PREVIOUS, launch_previous, levels, unbuilt
+from tests.rig.cluster.previous import PREVIOUS, levels, start_release
 from tests.rig.cluster.state import at_one_index, read_state
 from tests.rig.waiting import LIMIT_S, until
 
@@ -360,12 +360,11 @@ async def test_a_single_node_replays_its_log_or_carries_on_with_a_wrong_total(di
 async def test_a_damaged_database_comes_back_from_members_of_the_previous_release(
     directory: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    previous = unbuilt(PREVIOUS, tmp_path_factory)
     async with Stage(directory, settings=PATIENT | SMALL_LOG, expected=ERRORS, start=False) as stage:
-        damaged, *older = stage.cluster.nodes
-        stage.cluster.launch(damaged)
-        for node in older:
-            launch_previous(node, previous, **SMALL_LOG)
+        await start_release(stage.cluster, PREVIOUS, tmp_path_factory, **SMALL_LOG)
+        damaged = stage.cluster.nodes[0]
+        stage.kill(damaged)
+        await stage.cluster.restart(damaged)
         await takes_mail(stage, *stage.cluster.nodes)
         await queue_mail(stage, compacts=True)
         stage.kill(damaged)

@@ -220,13 +220,14 @@ async def test_a_node_that_has_lost_its_history_gets_the_feed_from_the_previous_
     async with Stage(tmp_path, start=False, settings=PATIENT) as stage:
         stage.witness.arrived = lambda *_: None  # this mail is not in the journal
         cluster = stage.cluster
-        old, new, upgraded = cluster.nodes
-        for node in (old, upgraded):
+        _, new, upgraded = cluster.nodes
+        for node in cluster.nodes:
             launch_previous(node, release)
-        cluster.launch(new)
         for node in cluster.nodes:
             await cluster.wait_ready(node)
         await wait_level(cluster, RELEASES[PREVIOUS])
+        stage.kill(new)
+        await cluster.restart(new)
         ids = [await queued(node, number) for number, node in enumerate(cluster.nodes)]
 
         async def delivered(node: RigNode) -> list[str]:

@@ -115,9 +115,11 @@ async def test_a_repeat_and_a_suspension_are_the_same_for_both_releases(
 
             await until(is_shown)
 
-        cluster.launch(new)
-        launch_previous(old, previous)
+        for node in cluster.nodes:
+            launch_previous(node, previous)
+        await cluster.wait_ready(new)
         await wait_level(cluster, 8)
+        await restart(new)
         await cluster.wait_ready(old)
         await old.api("/v1/aliases/put", {"name": ALIAS, "targets": [DESK]})
         program.answer_in_turn(500)
