@@ -369,8 +369,7 @@ async def test_a_damaged_database_comes_back_from_members_of_the_previous_releas
         await queue_mail(stage, compacts=True)
         stage.kill(damaged)
         break_pages(damaged)
-        stage.cluster.launch(damaged)
-        await restarts(stage, damaged)
+        await stage.cluster.restart(damaged)
         await says(stage, damaged, f"{damaged.id} has rebuilt")
         await deliver(stage)
 
