@@ -28,7 +28,9 @@ def upgrade_lines(found: Statuses, overview: Mapping[str, Any]) -> Iterator[str]
     if level < PREVIOUS:
         if any(facts.get("applied_index") for facts in found):  # else a new cluster waits for its founders
             yield f"smtpraft: {old_cluster.too_low(level)}"
-            yield f"  {old_cluster.STOP_ALL} {_STEPS}"
+            troubles = overview.get("health", {}).get("troubles", ())
+            is_said = any(old_cluster.STOP_ALL in trouble["remedy"] for trouble in troubles)
+            yield f"  {_STEPS}" if is_said else f"  {old_cluster.STOP_ALL} {_STEPS}"
         return
     holders = {node for facts in found for node in facts.get("level_held_by", ())}
     awaited = _awaited(found, holders)

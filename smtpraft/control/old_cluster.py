@@ -1,4 +1,4 @@
-"""What the operator of a cluster below the level `PREVIOUS` must do. The log, `status` and `config check` say it."""
+"""What the operator of a cluster below the level `PREVIOUS` must do. `status` and `config check` say it."""
 
 from __future__ import annotations
 

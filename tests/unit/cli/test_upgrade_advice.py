@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.cli import status
 from smtpraft.cli.upgrade_advice import upgrade_lines
 
@@ -75,6 +76,12 @@ def test_an_older_cluster_is_told_to_stop_all_nodes_and_is_promised_no_way_back(
     fact, advice = said(answer(level=level, applied_index=20, held_by="a"))
     assert f"the cluster is at level {level}," in fact
     assert "stop all nodes" in advice
+
+
+def test_the_advice_of_a_trouble_is_not_repeated() -> None:
+    overview = {"health": {"troubles": [{"remedy": CHECKS["level"].remedy}]}}
+    _, advice = upgrade_lines([answer(level=7, applied_index=20)], overview)
+    assert advice == "  `smtpraft help manual operations` has the steps."
 
 
 def test_a_hold_that_came_too_late_is_named() -> None:
