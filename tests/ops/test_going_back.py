@@ -27,6 +27,7 @@ from smtpraft.config import SETTINGS
 from smtpraft.control.bundle import LATER_SETTINGS
 from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.accounts import HOME, Accounts, furnish
+from tests.rig.cluster.acme import name_server
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.load import small_messages
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
@@ -34,6 +35,7 @@ from tests.rig.cluster.previous import PREVIOUS, RELEASES, Environment, launch_p
 from tests.rig.cluster.search import search
 from tests.rig.cluster.settings import config_of, route_table
 from tests.rig.dkim import made, verdicts
+from tests.rig.ports import reserved_port
 from tests.rig.servers.http_receiver import HttpReceiver
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.smtp_client import SmtpClient
@@ -393,6 +395,63 @@ async def test_the_previous_release_renews_a_signature_that_was_made_during_the_
     assert received.content.isascii()
     assert verdicts(received.content, zone) == [True]
     assert verdicts(received.content.replace(b"ID: spring", b"ID: autumn"), zone) == [False]
+
+
+async def test_sending_for_customers_is_refused_during_the_hold_or_leaves_what_the_previous_release_uses(
+    tmp_path: Path, previous: Environment
+) -> None:
+    """DNS shows no key, so one customer's key waits, and the other's is forced to sign.
+
+    The node's own file may turn suppression on, because the list is an ordinary one.
+    """
+    waiting, forced = "waiting.example.net", "forced.example.net"
+    async with name_server() as (_, dns), previous_site(tmp_path, 1, previous) as site:
+        (node,) = site.nodes
+        sources = {"bulk": {"hostname": f"bulk.{HOME}", "addresses": ["127.0.0.2"]}}
+        node.configure(delivery={"nameservers": [dns], "sources": sources, "suppress_s": "30d"})
+        node.configure(send={"listen": [f"127.0.0.1:{reserved_port()}"]})
+        await site.restart(node)
+        await typed(node, "list add suppressed dead@far.example --expire 30d")
+        await node.send("shop@far.example", "dead@far.example")
+        (notification,) = await site.far.wait_received(1, LIMIT_S)
+        assert b"suppress" in notification.content
+        await site.use(node, "try")
+        assert f"suppression needs level {LEVEL}" in await typed(node, "config adopt", works=False)
+        node.configure(delivery={"suppress_s": None})
+        await typed(node, "reload")
+        await typed(node, "config adopt")
+        for what, command in {
+            "the role send": f"token add shop --role send --login user-try@{HOME}",
+            "suppression": "config set delivery.suppress_s 30d",
+            "return_path": f'config add delivery.routes {{domain="a.example",to="mx:",return_path="bounce.{HOME}"}}',
+            "source": 'config add delivery.routes {domain="a.example",to="mx:",source="bulk"}',
+            "a sender without a domain": 'config add delivery.routes {domain="a.example",to="mx:",sender="news@"}',
+        }.items():
+            assert f"{what} needs level {LEVEL}" in await typed(node, command, works=False)
+        for name in (waiting, forced):
+            await typed(node, f"domain add {name} --send-only")
+        await typed(node, f"dkim rotate {forced} --now")
+        await typed(node, f"backup {tmp_path}/backup")
+        restored = await site.check_restore(tmp_path / "backup")
+        assert ("send" in restored, restored["delivery"]["nameservers"]) == (False, [dns])
+
+        async def keys() -> dict[str, tuple[str, str]]:
+            return {key["name"]: (key["state"], key["record"]) for key in (await node.api("/v1/dkim"))["keys"]}
+
+        made_keys = await keys()
+        assert sorted(state for state, _ in made_keys.values()) == ["next", "signing"]
+        node.configure(delivery={"sources": None}, send={"listen": None})
+        config_of(node).write_text(config_of(node).read_text().replace("[send]\n", ""))
+        await site.restart(node, goes_back=True)
+        assert await keys() == made_keys
+        assert len((await node.api("/v1/lists/entries?name=suppressed"))["entries"]) == 1
+        await site.use(node, "back")
+        site.far.received.clear()
+        for name in (waiting, forced):
+            await node.send(f"shop@{name}", "fine@far.example", f"From: shop@{name}\r\nSubject: s\r\n\r\nText\r\n")
+        zone = {f"{name}.".encode(): record.encode() for name, (_, record) in made_keys.items()}
+        received = await site.far.wait_received(2, LIMIT_S)
+        assert sorted(verdicts(mail.content, zone) for mail in received) == [[], [True]]
 
 
 async def test_no_deletion_by_recipient_is_sent_to_the_previous_release(tmp_path: Path, previous: Environment) -> None:
