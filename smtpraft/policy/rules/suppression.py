@@ -20,7 +20,7 @@ from typing import Final
 from smtpraft.errors import SmtpRaftError
 from smtpraft.policy.rules.listindex import SUPPRESSED, canonical_entry
 from smtpraft.policy.rules.lists import COMMENT_CHARS_MAX, Lists
-from smtpraft.protocols.mail.mailbox import canonical_address
+from smtpraft.protocols.mail.mailbox import canonical_address, split
 from smtpraft.runtime.counters import counter
 from smtpraft.spool.recordclient import BatchConflict
 from smtpraft.spool.records import BATCH_RECORDS_MAX
@@ -80,6 +80,8 @@ class Suppression:
             return
         if "@" not in entry[1:] or entry != canonical_address(address):  # it would stand for other addresses
             return
+        if split(address)[0].encode().lower() != split(entry)[0].encode():  # only A to Z may differ
+            return  # a server may refuse `"ann"@` and know `ann@`, so any sender could suppress her
         if len(self._unwritten) >= UNWRITTEN_MAX:
             self.counts.dropped += 1
             return

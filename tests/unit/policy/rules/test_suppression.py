@@ -72,6 +72,15 @@ async def test_other_failures_and_addresses_that_look_like_patterns_add_nothing(
     assert not lists.keys()
 
 
+@pytest.mark.parametrize("spelling", ['"kate"', '"k\\ate"', "\N{KELVIN SIGN}ate"])
+async def test_a_spelling_that_a_server_does_not_know_suppresses_no_living_address(parts, spelling) -> None:
+    _, suppression = parts
+    for local_part in (spelling, "Jürgen"):
+        suppression.add(f"{local_part}@example.net", *UNKNOWN)
+    await asyncio.sleep(1)
+    assert (suppression.has("kate@example.net"), suppression.has("jürgen@example.net")) == (False, True)
+
+
 async def test_nothing_is_added_while_it_is_off(parts) -> None:
     lists, suppression = parts
     suppression.configure(0)
