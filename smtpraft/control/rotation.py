@@ -84,11 +84,13 @@ class Rotation:
 
     async def run(self) -> None:
         """Watch the keys that await DNS, until cancelled."""
+        self._changed.set()
         while True:
-            self._changed.clear()
-            keys = await self._keys.listed()
-            self.unsettled = [key for key in keys if key.state is not KeyState.SIGNING or key.is_forced]
-            self.signed_domains = {key.domain for key in keys if key.state is KeyState.SIGNING}
+            if self._changed.is_set():
+                self._changed.clear()
+                keys = await self._keys.listed()
+                self.unsettled = [key for key in keys if key.state is not KeyState.SIGNING or key.is_forced]
+                self.signed_domains = {key.domain for key in keys if key.state is KeyState.SIGNING}
             waiting = [key for key in self.unsettled if key.awaits_dns]
             await self._look(self._take_due(waiting))
             pause_s = (min(self._due_ms.values()) - self._clock.now_ms()) / 1000 if waiting else None

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from typing import cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -164,6 +165,14 @@ async def test_a_new_key_causes_no_lookup_for_those_that_have_waited_long(world:
     (key,) = await world.keys.add("new.example", KeyState.NEXT)
     await leading
     assert set(world.asked) == {key.name}
+
+
+@pytest.mark.virtual_time
+async def test_keys_that_wait_make_no_node_read_all_keys_again(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    await world.keys.add("customer.example", KeyState.NEXT)
+    monkeypatch.setattr(world.keys, "listed", listed := AsyncMock(wraps=world.keys.listed))
+    await world.lead(100)
+    assert listed.await_count == 1 < len(world.asked)
 
 
 async def test_commands_that_are_repeated_or_run_at_once_make_one_key(world: World) -> None:
