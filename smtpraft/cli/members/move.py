@@ -37,6 +37,7 @@ from smtpraft.delivery.smtp.source import is_local
 from smtpraft.runtime.addresses import format_address, host_of, is_loopback, parse_address
 from smtpraft.runtime.service_manager import has_systemd
 from smtpraft.settings.loading import load_or_fail, with_document
+from smtpraft.settings.machine import source_problems
 from smtpraft.setup.provision import install
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder, answer, progress
 from smtpraft.setup.provision.moving import as_config, hosts_of, is_at_same_place, moved, on_loopback
@@ -95,6 +96,7 @@ def move(client: ApiClient, arguments: Namespace) -> int:
     staying = set(elsewhere).intersection(result["accepted"])  # named, but connected at their old addresses
     gone = {host_of(old[name]) for name in {node, *entries} - staying if name in old}
     kept = set(map(host_of, new))
+    faults = source_problems(folder.config.delivery) if folder else []
     if folder and before:
         machine.print_result(folder)
         # After an interrupted run, the file has the new addresses already, and only the cluster knows an old one.
@@ -103,7 +105,7 @@ def move(client: ApiClient, arguments: Namespace) -> int:
                 print_records(with_document(folder.config, document) if document else folder.config, folder.node)
         gone, kept = gone | hosts_of(before), kept | hosts_of(folder.config)
         document = document or folder.text
-    print(escape_lines("\n".join(_left_to_do(result["address"], document, gone - kept, kept))))
+    print(escape_lines("\n".join(_left_to_do(result["address"], document, gone - kept, kept, faults))))
     return Exit.OK
 
 
@@ -233,7 +235,9 @@ def _summary(result: dict[str, Any], old: dict[str, str], named: Collection[str]
     return "\n".join(lines)
 
 
-def _left_to_do(address: str, settings: str, gone: Collection[str], kept: Collection[str]) -> Iterator[str]:
+def _left_to_do(
+    address: str, settings: str, gone: Collection[str], kept: Collection[str], faults: Sequence[str]
+) -> Iterator[str]:
     yield "Left to do:"
     yield f"- In the firewalls, open {address} to the other nodes, and let this machine reach mail stores and relays."
     if addresses := ", ".join(sorted(host for host in gone if ip_address_in(host) is not None)):
@@ -243,6 +247,7 @@ def _left_to_do(address: str, settings: str, gone: Collection[str], kept: Collec
     if lines := [line.strip() for line in settings.splitlines() if _names_only(line, gone, kept)]:
         yield "- These settings name an old address. Correct them; for the document, use `smtpraft config edit`:"
         yield from (f"      {line[:200]}" for line in lines[:_LINES_SHOWN])
+    yield from (f"- In the node's file, correct {fault}." for fault in faults)
     yield "- Run `smtpraft check setup`."
 
 

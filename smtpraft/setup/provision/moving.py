@@ -74,6 +74,8 @@ def moved(settings: Mapping[str, object], node: PlannedNode, kept: Collection[st
     """
     old = as_config(settings)
     new = {name: value for name, value in settings.items() if name != "cluster.advertise"}
+    if node.hostname != old.smtp.hostname:
+        new.pop("delivery.sources", None)  # their addresses and host names are those of the other node
     new |= cluster_addresses(node, parse_address(old.cluster.listen).port)
     new |= {"smtp.hostname": node.hostname, "admin.listen": _listener(old.admin.listen, node, kept)}
     smtp = {"smtp.listen": old.smtp.listen, "smtp.proxy_listeners": old.smtp.proxy_listeners}

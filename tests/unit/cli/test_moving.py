@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -11,10 +12,11 @@ from smtpraft.client.exits import CommandError
 from smtpraft.config import RouteSettings
 from smtpraft.control.bundle import Bundle
 from smtpraft.runtime.keyfiles.secrets import read_shared_secret
+from smtpraft.settings.machine import source_problems
 from smtpraft.setup.provision.moving import as_config, is_at_same_place, moved, unpacked
 from smtpraft.setup.provision.options import parse_node
 from smtpraft.setup.provision.plan import ClusterPlan
-from smtpraft.setup.provision.text import planned_settings
+from smtpraft.setup.provision.text import planned_settings, settings_text
 
 OLD = {
     "cluster.listen": "10.0.0.1:6001",
@@ -42,6 +44,21 @@ def test_mail_for_the_internet_is_never_bound_to_a_private_address(address: str)
     for settings in (planned_settings(plan, node), moved(OLD | {"delivery.source_address": ["10.0.0.1"]}, node)):
         assert "delivery.source_address" not in settings
         assert settings["delivery.inet"] == "ipv4"
+
+
+def test_sources_stay_with_their_node() -> None:
+    sources = {"bulk": {"hostname": "bulk1.example.org", "addresses": ["203.0.113.11"]}}
+    old = OLD | {"smtp.hostname": "mx1.example.org", "delivery.sources": sources}
+    restored, joined = (moved(old, parse_node(f"{name}=203.0.113.2", "example.org")) for name in ("mx1", "mx2"))
+    assert tomllib.loads(settings_text([], restored, {}))["delivery"]["sources"] == sources
+    assert "delivery.sources" not in joined
+
+
+def test_a_move_names_the_source_that_the_new_machine_lacks() -> None:
+    sources = {"bulk": {"hostname": "bulk1.example.org", "addresses": ["203.0.113.11"]}}
+    faults = source_problems(as_config({"delivery.sources": sources}).delivery)
+    text = "\n".join(move._left_to_do("10.0.0.2:6001", "", (), (), faults))
+    assert "correct delivery.sources.bulk: this machine does not have the address 203.0.113.11" in text
 
 
 def test_a_listener_on_an_address_that_the_machine_keeps_stays() -> None:
