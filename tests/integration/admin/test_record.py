@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec import Struct
 
+from smtpraft.admin.control.domains import RemoveDomainRequest
 from smtpraft.admin.control.invitations import InviteRequest
 from smtpraft.admin.control.tokens import AddTokenRequest
 from smtpraft.admin.destinations import DestinationRequest
@@ -47,6 +48,14 @@ def test_a_text_quotes_fields_of_its_route_and_no_secret(route: str) -> None:
         kind = endpoint.types["return" if name.startswith("answer.") else "body"]
         assert name.removeprefix("answer.") in kind.__struct_fields__
         assert name.removeprefix("answer.") not in ("password", "hash", "secret", "pem", "token", "text", "invitation")
+
+
+def test_a_domain_that_keeps_signing_is_not_called_removed() -> None:
+    requests = (RemoveDomainRequest(name="example.net", keep_signing=keeps) for keeps in (False, True))
+    assert [describe_change("POST /v1/domains/remove", {}, each) for each in requests] == [
+        "Domain example.net removed",
+        "Domain example.net is no longer local, with keep_signing",
+    ]
 
 
 def test_a_text_names_its_objects_within_a_limit() -> None:

@@ -28,7 +28,7 @@ from .staff import ADMIN, SECRET_TEXT, SHOP, Site, site
 HELPDESK = {
     *(f"GET /v1/{path}" for path in ("whoami", "status", "overview", "events", "troubles", "activity", "charts")),
     *(f"GET /v1/{path}" for path in ("domains", "certificates", "search", "queue", "queue/{id}", "queue/{id}/trace")),
-    *(f"GET /v1/{path}" for path in ("corrections", "bans", "lists", "lists/entries")),
+    *(f"GET /v1/{path}" for path in ("domains/{name}", "corrections", "bans", "lists", "lists/entries")),
     *(f"POST /v1/{path}" for path in ("bans/delete", "queue/flush", "queue/release", "lists/add", "lists/delete")),
 }
 OUTCOMES = {"GET /v1/whoami", "GET /v1/outcomes"}
@@ -207,7 +207,9 @@ async def test_no_route_of_helpdesk_shows_a_text(tmp_path: Path) -> None:
         token, message = await it.token("ann", "helpdesk"), await it.message()
         for route in HELPDESK - {"GET /v1/events"}:
             if route.startswith("GET"):
-                status, shown = await it.ask(f"{route[4:].format(id=message)}?details=1&ids={message}", token=token)
+                status, shown = await it.ask(
+                    f"{route[4:].format(id=message, name='example.org')}?details=1&ids={message}", token=token
+                )
                 assert (status, SECRET_TEXT in str(shown)) == (200, False), route
         assert SECRET_TEXT in str(await it.ask(f"/v1/queue/{message}/headers"))
 
