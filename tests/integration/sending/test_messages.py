@@ -56,6 +56,15 @@ async def test_a_message_arrives_once_for_its_key_and_has_its_events(tmp_path: P
         assert it.node.sending.counts.requests == {200: 3, 422: 1}
 
 
+async def test_a_key_holds_for_a_file_with_a_byte_order_mark_or_an_mbox_line(tmp_path: Path) -> None:
+    async with shop(tmp_path) as it:
+        for beginning in (b"\xef\xbb\xbf", b"From shop Mon Jan  4 10:00:00 2027\n"):
+            text, fields = beginning + b"Subject: x\n\nHello\n", WHOLE | {"Idempotency-Key": "k"}
+            status, first = await it.post(text, fields)
+            assert status == 200
+            assert await it.post(text, fields) == (200, first)
+
+
 async def test_a_whole_message_of_the_largest_size_passes_with_its_key(tmp_path: Path) -> None:
     text = b"Subject: x\r\n\r\n.dot\r\n" + (b"x" * 78 + b"\r\n") * 13_000
     text += b"y" * (MIB - len(text) - 2 - 8000) + b"\r\n"
