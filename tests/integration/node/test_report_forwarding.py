@@ -45,6 +45,9 @@ async def test_a_report_for_a_sender_without_a_mailbox_is_an_event_and_no_backsc
                 with smtplib.SMTP(*node.mail.smtp.addresses[0], timeout=LIMIT_S, source_address=(client, 0)) as session:
                     session.sendmail(sender, recipient, text)
 
+            async def is_queue_empty() -> bool:
+                return not (await ask(api, "/v1/queue"))[1]["messages"]
+
             await until(lambda: node.node.level == LEVEL and not node.mail.readiness.failed())
             await asyncio.to_thread(send, TRUSTED, SENDER, RECIPIENT, SIGNED)
             [original] = await sink.wait_received(1, LIMIT_S)
@@ -57,7 +60,5 @@ async def test_a_report_for_a_sender_without_a_mailbox_is_an_event_and_no_backsc
                     _, page = await ask(api, f"/v1/outcomes?wait=1&after={after}")
                     events, after = events + page["events"], page["next"]
             assert {each["what"] for each in events} == {"delivered", "unclear", "complained", "failed"}
-            async with asyncio.timeout(LIMIT_S):
-                while (await ask(api, "/v1/queue"))[1]["messages"]:
-                    await asyncio.sleep(0.01)
+            await until(is_queue_empty)
             assert [each.recipients for each in sink.received] == [[RECIPIENT]]
