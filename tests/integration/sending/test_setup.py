@@ -1,16 +1,21 @@
-"""What `config check` and `check setup` say about `send.listen`."""
+"""What `config check`, `check setup` and the admin port say about `send.listen`."""
 
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
+import aiohttp
 import pytest
 
 from smtpraft.config import Config, SendSettings, SmtpSettings, TlsSettings
 from smtpraft.control.bundle import read_bundle
 from smtpraft.settings.loading import broken_rules
 from smtpraft.setup.checks.ports import listener_findings
+from tests.rig.cluster.daemon import ask, endpoint
 from tests.rig.ports import refusing_port
+
+from .shop import LETTER, shop
 
 
 @pytest.mark.parametrize(
@@ -37,3 +42,9 @@ async def test_check_setup_tries_the_port() -> None:
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         assert f"this node listens on 127.0.0.1:{port}" in await findings(port)
+
+
+async def test_mail_for_the_admin_port_is_told_of_the_listener(tmp_path: Path) -> None:
+    async with shop(tmp_path) as it, aiohttp.ClientSession(f"http://{endpoint(it.node)}") as admin:
+        status, answer = await ask(admin, "/v1/messages", LETTER, it.token)
+    assert (status, answer["error"]) == (403, "this port takes no mail: post it to an address of send.listen")
