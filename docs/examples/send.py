@@ -33,7 +33,7 @@ def ask(nodes: list[str], path: str, headers: dict[str, str], body: bytes | None
 
 
 def main(token_file: str, key: str, *addresses: str) -> None:
-    nodes, login = list(addresses), {"Authorization": f"Bearer {Path(token_file).read_text().strip()}"}
+    nodes, login = list(addresses), {"Authorization": f"Bearer {Path(token_file).read_text('utf-8-sig').strip()}"}
     headers = {**login, "Content-Type": "application/json", "Idempotency-Key": key}
     sent = ask(nodes, "/v1/messages", headers, sys.stdin.buffer.read())  # the key makes each further try harmless
     print("queued as", sent["id"], "refused:", sent["refused"], flush=True)

@@ -60,7 +60,7 @@ def post(url: str, event: object) -> None:
 
 
 def main(url: str, cursor_file: str, token_file: str, *addresses: str) -> None:
-    file, token, nodes = Path(cursor_file), Path(token_file).read_text().strip(), list(addresses)
+    file, token, nodes = Path(cursor_file), Path(token_file).read_text("utf-8-sig").strip(), list(addresses)
     while True:
         page = read_page(nodes, token, file.read_text().strip() if file.exists() else "")
         for event in [{"what": "gap"}] * page["gap"] + page["events"]:

@@ -118,6 +118,8 @@ async def test_each_key_is_queued_once_through_kills_of_the_leader(tmp_path_fact
             await operator.type(add_token, 0)
             for block in (post_json, post_whole):
                 assert re.fullmatch(r'\{"id": "\w+", "refused": \{\}\}', *await operator.type(block, 1))
+            saved = folder / "shop.token"
+            saved.write_text(saved.read_text(), "utf-8-sig", newline="\r\n")  # as Windows saves it
             operator.urls[0] = f"https://127.0.0.1:{closed}"
             queued, delivered = await operator.type(run_program, 2)
         assert re.fullmatch(r"queued as \w+ refused: \{\}\n", queued)
