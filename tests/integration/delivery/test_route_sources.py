@@ -12,8 +12,11 @@ from smtpraft.protocols.dns.resolver import Found, Kind
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.rig.namespace import own_network
 from tests.rig.parts.delivery import A, DeliveryRig
+from tests.rig.parts.records import Site, site
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.waiting import until
+
+__all__ = ["site"]
 
 NEWS = "news@example.net"
 ROUTES = RouteSettings("*", "mx:", sender="news@", source="bulk"), RouteSettings("*", "mx:")
@@ -91,3 +94,14 @@ async def test_a_421_for_one_source_does_not_delay_the_other(rig: DeliveryRig, r
         await sink.wait_received(20)
         assert {mail.sender for mail in sink.received} == {infos[0].sender}
         assert not [queue for queue in delivery.destinations if queue.outage and not queue.destination.source]
+
+
+async def test_one_source_of_a_suspended_domain_cannot_be_resumed(rig: DeliveryRig, site: Site) -> None:
+    async with rig.deliver(*ROUTES) as delivery:
+        delivery._queues.records = site.records
+        await delivery.suspend("mx:example.net", b"why")
+        with pytest.raises(ValueError, match="is suspended for all sources"):
+            await delivery.suspend("mx:example.net#bulk", None)
+        await delivery.suspend("mx:example.net", None)
+        await delivery.suspend("mx:example.net#bulk", None)
+        assert "mx:example.net#bulk" not in delivery.suspended
