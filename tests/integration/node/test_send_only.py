@@ -66,7 +66,7 @@ class Platform:
         node, folder = self.nodes[0], self.stage.cluster.directory
         for theirs, ours in (
             ("10.0.0.1:8025", f"127.0.0.1:{node.admin_port}"),
-            ("node-1.example.org:587", "127.0.0.1:587"),
+            ("mx1.example.org:587", "127.0.0.1:587"),
             ("/etc/smtpraft/admin-token", str(folder / "token")),
         ):
             block = block.replace(theirs, ours)
