@@ -100,6 +100,8 @@ class MailDomain:
     """True if it has a key, and is not local: its mailboxes, and perhaps further senders, are elsewhere."""
     only_bounces: bool = False
     """True if it is only a route's `return_path`. It is in no `From:`, so it needs neither DKIM nor DMARC."""
+    has_return_paths: bool = False
+    """True if it only sends, and its signed mail always leaves from a bounce domain. It then needs no SPF record."""
 
 
 @dataclass(slots=True)
@@ -209,7 +211,7 @@ class RecordChecker:
         exchangers = [await self._mx(wanted)] if wanted.takes_mail else []  # first: SPF depends on its strays
         self._checked += exchangers
         check_spf = self._spf_of_sender if wanted.only_sends else self._spf_of_all
-        records = [check_spf(wanted.name)] if wanted.sends_mail else []
+        records = [check_spf(wanted.name)] if wanted.sends_mail and not wanted.has_return_paths else []
         records += [self._dkim(name, text, *_SIGNING_KEY) for name, text in wanted.keys.items()]
         wording = _NEXT_KEY if wanted.keys else _FIRST_KEY
         records += [self._dkim(name, text, *wording) for name, text in wanted.next_keys.items()]

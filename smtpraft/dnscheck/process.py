@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -15,6 +16,7 @@ from msgspec import Struct
 from smtpraft.admin.domains import CHECK_S, DnsCheckView
 from smtpraft.admin.views import JsonObject
 from smtpraft.config import Config
+from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.child import Child, ChildEnded
 from smtpraft.runtime.environment import command_of
 
@@ -32,6 +34,12 @@ class DnsCheckRequest(Struct):
     is_adopted: bool = False
     next_keys: dict[str, str] = {}
     """The records of the DKIM keys that do not sign yet, by name."""
+
+
+def records_for(domain: str, records: Mapping[str, str]) -> dict[str, str]:
+    """Return those of the DKIM `records` that a check of `domain` needs: its own, and those of its parents."""
+    whole = f".{canonical_domain(domain.removesuffix('.'))}"
+    return {name: text for name, text in records.items() if whole.endswith(name.partition("._domainkey")[2])}
 
 
 async def check_dns(request: DnsCheckRequest) -> DnsCheckView:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.config import Config, ConfigError, parse_listener
+from smtpraft.config import Config, ConfigError, RouteSettings, parse_listener
 from smtpraft.delivery.internet.mtasts_policy import Policy
 from smtpraft.delivery.routes import RouteKind, Routes
 from smtpraft.delivery.smtp.source import internet_sources
@@ -166,19 +166,34 @@ def wanted_domains(
     if named and not is_public_hostname(named):
         raise CommandError(Exit.USAGE, f"{only} is not a public domain name such as example.org")
     routes = Routes(config.delivery.routes, local_domains=local)
+    has_bounce_domain = bool(config.bounce_domains)
+    plain = [each for each in config.delivery.routes if not each.return_path and Routes([each]).has_mx]
     for domain in [named] if named else dict.fromkeys([*local, *signed, *rotated]):
         if is_public_hostname(domain):
             route = routes.find(f"postmaster@{domain}")
+            only_sends = domain not in local and (domain in signed or domain in rotated)
             yield MailDomain(
                 domain,
                 takes_mail=_is_open(config) and domain in local,
                 sends_mail=routes.has_mx and not _has_own_relay(routes, f"@{domain}"),
                 keys=signed.get(domain, {}),
                 next_keys=rotated.get(domain, {}),
-                only_sends=domain not in local and (domain in signed or domain in rotated),
+                only_sends=only_sends,
                 is_forwarded=route is not None and route.transport is RouteKind.SMTP and domain not in only_bounces,
                 only_bounces=domain in only_bounces,
+                has_return_paths=only_sends and has_bounce_domain and not _may_keep_sender(routes, plain, domain),
             )
+
+
+def _may_keep_sender(routes: Routes, plain: Sequence[RouteSettings], domain: str) -> bool:
+    """True if mail from `domain` can leave by one of `plain`, the routes to `mx:` that have no `return_path`."""
+    for route in plain:
+        local_part = route.sender.rpartition("@")[0]
+        target = "nowhere.invalid" if route.domain == "*" else route.domain
+        found = routes.find(f"postmaster@{'nowhere' if target[0] == '.' else ''}{target}", f"{local_part}@{domain}")
+        if found is not None and found.mx and not found.return_path:
+            return True
+    return False
 
 
 def _is_open(config: Config) -> bool:

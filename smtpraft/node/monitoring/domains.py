@@ -11,7 +11,7 @@ from smtpraft.admin.domains import DnsCheckView
 from smtpraft.admin.identities import Identities
 from smtpraft.control.keys import KeyState, StoredKey
 from smtpraft.delivery.routes import NO_ROUTE
-from smtpraft.dnscheck.process import CHILDREN_MAX, DnsCheckRequest, check_dns, failed_check
+from smtpraft.dnscheck.process import CHILDREN_MAX, DnsCheckRequest, check_dns, failed_check, records_for
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.monitoring.parts import MonitoredNode
 from smtpraft.protocols.mail.mailbox import canonical_domain
@@ -46,8 +46,10 @@ class NodeDomains:
                 )
             except SmtpRaftError as error:
                 return failed_check(str(error))
-            identities, certificates = map(msgspec.to_builtins, found)
             is_adopted = self._parts.mail.document.is_adopted
+            if only and is_adopted:  # otherwise the check compares all records with the key files
+                found[0].records = records_for(only, found[0].records)
+            identities, certificates = map(msgspec.to_builtins, found)
             stored = await self._live_keys(only) if is_adopted else []
             # Not by their state: a key may have begun to sign since the node reported those that it uses.
             next_keys = {key.name: key.record for key in stored if key.name not in found[0].records}

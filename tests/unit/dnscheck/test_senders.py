@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import pytest
+from msgspec.structs import replace
 
 from smtpraft.admin.troubles.findings import CheckLevel
 from smtpraft.config import Config, DeliverySettings, NodeSettings, RouteSettings, SmtpSettings
 from smtpraft.delivery.smtp.source import Source
 from smtpraft.dnscheck import survey
+from smtpraft.dnscheck.process import records_for
 from smtpraft.setup.checks.records import record_findings
 from tests.unit.dnscheck.test_dns import KEY, Zone
 
@@ -21,6 +23,8 @@ NODE = {
     "TXT mx1.example.org": ["v=spf1 a -all"],
 }
 PUBLISHED_KEYS = {f"TXT {name}": [KEY] for name in KEYS}
+PLAIN = RouteSettings("*", "mx:")
+BOUNCING = RouteSettings("*", "mx:", return_path="bounce.example.org")
 
 
 async def findings(
@@ -29,13 +33,14 @@ async def findings(
     *,
     signs: bool = True,
     local: Sequence[str] = (),
+    routes: Sequence[RouteSettings] = (PLAIN,),
 ) -> list[tuple[CheckLevel, str]]:
     monkeypatch.setattr(survey, "Resolver", lambda *_, **__: Zone({**NODE, **zone}))
     monkeypatch.setattr(survey, "internet_sources", lambda _: [Source("198.51.100.1", is_configured=False)])
     config = Config(
         node=NodeSettings(id="a"),
         smtp=SmtpSettings(hostname="mx1.example.org", listen=["127.0.0.1:25"], local_domains=list(local)),
-        delivery=DeliverySettings([RouteSettings("*", "mx:")]),
+        delivery=DeliverySettings(list(routes)),
     )
     identities = {"nodes": [{"id": "a", "hostname": "mx1.example.org", "address": None, "digest": "1", "keys": {}}]}
     signing, waiting = (KEYS, {}) if signs else ({}, KEYS)
@@ -69,3 +74,31 @@ async def test_the_spf_record_of_a_local_domain_is_critical(monkeypatch: pytest.
     found = await findings(monkeypatch, PUBLISHED_KEYS, local=CUSTOMERS[:1])
     (text,) = [text for level, text in found if level is CheckLevel.CRITICAL]
     assert text.startswith("TXT customer0.example is missing")
+
+
+@pytest.mark.parametrize(
+    ("routes", "warning"),
+    [
+        ([BOUNCING], ""),
+        ([replace(BOUNCING, sender="news@"), BOUNCING], ""),
+        ([replace(PLAIN, sender="<>"), RouteSettings("example.com", "smtp://10.0.0.9"), BOUNCING], ""),
+        ([replace(PLAIN, sender="news@"), BOUNCING], "the SPF record is missing for 40 domains"),
+        ([replace(PLAIN, domain=".example.com"), BOUNCING], "the SPF record is missing for 40 domains"),
+        ([replace(PLAIN, sender=f"ann@{CUSTOMERS[1]}"), BOUNCING], f"TXT {CUSTOMERS[1]} is missing"),
+        ([replace(BOUNCING, sender=CUSTOMERS[1]), PLAIN], "the SPF record is missing for 39 domains"),
+    ],
+)
+async def test_a_customer_needs_spf_only_if_its_mail_can_leave_without_a_return_path(
+    monkeypatch: pytest.MonkeyPatch, routes: list[RouteSettings], warning: str
+) -> None:
+    zone = {f"TXT _dmarc.{domain}": ["v=DMARC1; p=none"] for domain in CUSTOMERS}
+    zone["TXT bounce.example.org"] = ["v=spf1 ip4:198.51.100.1 -all"]
+    ((level, text),) = await findings(monkeypatch, zone | PUBLISHED_KEYS, routes=routes)
+    assert level is (CheckLevel.WARNING if warning else CheckLevel.OK)
+    assert text.startswith(warning)
+
+
+def test_the_check_of_one_domain_gets_only_its_keys_and_those_of_its_parents() -> None:
+    needed = {f"s1._domainkey.{domain}": KEY for domain in ("shop.example", "eu.shop.example")}
+    others = {f"s1._domainkey.{domain}": KEY for domain in ("hop.example", "a.eu.shop.example")}
+    assert records_for("EU.shop.example.", KEYS | needed | others) == needed
