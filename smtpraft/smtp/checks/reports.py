@@ -4,8 +4,8 @@ The check refuses nothing for good, and does not ask the history. It notes what 
 return path names. `spool/history/reports.py` compares both with the original when somebody reads the events.
 
 A complaint is linked by the first of our return paths that it mentions, never by `Message-ID:`, which clients choose.
-Unless `complaints@` has an alias or a mailbox, the complaint then goes where mail for that return path goes. Other
-mail for `complaints@`, such as a provider's request to confirm the address, goes to the postmaster.
+Unless `complaints@` has an alias, a mailbox or a rule's redirect, the complaint then goes where mail for that return
+path goes. Other mail for `complaints@`, such as a provider's request to confirm the address, goes to the postmaster.
 
 A report is accepted even if the original sender has no mailbox, and its own sender may be forged. So it goes on with
 `NOTIFY=NEVER`.
@@ -58,9 +58,12 @@ class ReadReport(SmtpCheck):
                     break
         for address, answer in answers.items():
             envelope.dsn.update(dict.fromkeys(answer.addresses, NO_NOTICES))
-            if answer.needs_target:
+            key = "@".join(filter(None, recipient_key(address)))
+            if answer.needs_target and key not in envelope.redirects:
                 target = path or f"postmaster@{split(answer.addresses[0])[1]}"
-                envelope.redirects = {**envelope.redirects, "@".join(filter(None, recipient_key(address))): target}
+                if not path and (refusal := (await looked_up(self._handler, client, envelope, target)).refusal):
+                    return refusal if refusal.startswith("4") else INTERNAL_ERROR
+                envelope.redirects = {**envelope.redirects, key: target}
         if original is None:
             self._statistics.reports["unlinked"] += 1
         elif self.services.level() >= Feature.RETURN_PATHS:

@@ -6,6 +6,8 @@ import asyncio
 import smtplib
 from pathlib import Path
 
+import pytest
+
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import (
     AdminSettings,
@@ -14,6 +16,7 @@ from smtpraft.config import (
     DeliverySettings,
     NodeSettings,
     RouteSettings,
+    RuleSettings,
     SmtpSettings,
 )
 from tests.rig.cluster.daemon import ask, started
@@ -62,3 +65,32 @@ async def test_a_report_for_a_sender_without_a_mailbox_is_an_event_and_no_backsc
             assert {each["what"] for each in events} == {"delivered", "unclear", "complained", "failed"}
             await until(is_queue_empty)
             assert [each.recipients for each in sink.received] == [[RECIPIENT]]
+
+
+async def test_without_a_postmaster_plain_mail_for_complaints_follows_a_rule_or_is_told_why_not(tmp_path: Path) -> None:
+    address, desk = "complaints@bounce.example.org", "desk@example.net"
+    async with Sink() as sink:
+        config = Config(
+            node=NodeSettings(data_dir=str(tmp_path)),
+            cluster=ClusterSettings(segment_bytes=1024 * 1024),
+            smtp=SmtpSettings(
+                listen=["127.0.0.1:0"],
+                relay_networks=[f"{TRUSTED}/32"],
+                recipients="known",
+                rules=[RuleSettings(sender=[SENDER], recipient=[address], set_recipient=desk)],
+            ),
+            delivery=DeliverySettings(routes=[RouteSettings("*", sink.url, return_path="bounce.example.org")]),
+            admin=AdminSettings(listen="127.0.0.1:0"),
+        )
+        async with started(config) as (node, _):
+
+            def send(sender: str) -> None:
+                with smtplib.SMTP(*node.mail.smtp.addresses[0], timeout=LIMIT_S, source_address=(STRANGER, 0)) as smtp:
+                    smtp.sendmail(sender, address, b"Subject: Please confirm\r\n\r\nText\r\n")
+
+            await until(lambda: node.node.level == LEVEL and not node.mail.readiness.failed())
+            with pytest.raises(smtplib.SMTPDataError, match=r"451.*nobody reads this address yet"):
+                await asyncio.to_thread(send, FORGED)
+            await asyncio.to_thread(send, SENDER)
+            [redirected] = await sink.wait_received(1, LIMIT_S)
+            assert redirected.recipients == [desk]

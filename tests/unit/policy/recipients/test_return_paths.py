@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
 from smtpraft.config import ConfigError, DeliverySettings, RouteSettings
 from smtpraft.control.route_levels import check_level
 from smtpraft.delivery.routes import Routes
+from smtpraft.errors import NotReplicated
 from smtpraft.policy.recipients import returnpath
+from smtpraft.policy.recipients.confirmed import ConfirmedBook
 from smtpraft.policy.recipients.secret import NAME
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
@@ -52,6 +56,25 @@ async def test_any_change_makes_it_unknown(records: Records) -> None:
     assert {rig.reached(address) for address in changed} == {"550 5.1.1"}
     assert rig.store.asked == []
     assert rig.reached(f"abuse@{BOUNCES}") == ("ops@office.example",)
+
+
+@pytest.mark.parametrize(("cluster", "code"), [("has the key", ""), ("is unreachable", "451"), ("has no key", "550")])
+async def test_a_node_without_the_key_asks_the_cluster_before_it_refuses(
+    records: Records, monkeypatch: pytest.MonkeyPatch, cluster: str, code: str
+) -> None:
+    async def catch_up(**_: object) -> None:
+        if cluster == "is unreachable":
+            raise NotReplicated("no majority")
+        if cluster == "has the key":
+            await records.write(Space.SECRETS, NAME, KEY)
+
+    rig = await rig_with(records, Store(""), OUT)
+    await records.write(Space.SECRETS, NAME, None)
+    await records.catch_up()
+    monkeypatch.setattr(records, "catch_up", catch_up)
+    answer = asyncio.get_running_loop().create_future()
+    ConfirmedBook(rig.book, records).find(path_of(), "", answer.set_result)
+    assert (await answer).refusal[:3] == code
 
 
 @pytest.mark.parametrize(
