@@ -113,7 +113,7 @@ class MessageHandlers(Handlers):
         except BaseException as error:
             connection.end_session()
             if isinstance(error, MailRefused):
-                raise _error_for(error.reply) from None
+                raise _error_for(error.reply, len(mail.recipients)) from None
             if isinstance(error, ApiError) and error.status in (403, 413) and not self._host.gate.is_open:
                 raise _error_for(self._host.gate.refusal()) from None  # newer settings may allow the message
             raise
@@ -156,11 +156,13 @@ class MessageHandlers(Handlers):
         return session
 
 
-def _error_for(reply: str) -> ApiError:
+def _error_for(reply: str, recipient_count: int = 0) -> ApiError:
     if reply.startswith(_TOO_LARGE):
         return ApiError(413, reply, "too-large")
     if reply.startswith("5"):
         return ApiError(422, reply, "refused")
     if reply.startswith(_AT_LIMIT):
+        if recipient_count > int(reply.removeprefix(_AT_LIMIT).split()[0]):
+            reply += f"; but this message alone has {recipient_count}, so waiting will not help: split it"
         return ApiError(429, reply, "limit", headers={"Retry-After": "60"})
     return ApiError(503, reply, "deferred")

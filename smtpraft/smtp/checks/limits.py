@@ -18,7 +18,7 @@ from smtpraft.smtp.state import Client, Transaction
 log = logging.getLogger("smtpraft.smtp.limits")
 
 GREYLISTED: Final = "451 4.7.1 Error: greylisted, try again later"
-TOO_MANY_OF_USER: Final = "451 4.7.1 Error: this account has reached its limit of recipients per {}, try again later"
+TOO_MANY_OF_USER: Final = "451 4.7.1 Error: this account has reached its limit of {} recipients per {}, try again later"
 TOO_MANY_OF_CLIENT: Final = "451 4.7.1 Error: too many recipients from your address in the last {}, try again later"
 
 _SIGNATURE: Final = re.compile(r"\A(?:prvs|msprvs1|btv1)=++[^=]*+=++|\Asrs0[=+-][^=]*+=[^=]*+=")  # BATV, SRS
@@ -180,7 +180,7 @@ def _deferral(client: Client, quota: _Quota) -> str:
         log.warning("deferred filter=user_limit client=%s limit=%s", client.client_host, limit)
     else:
         log.info("deferred filter=client_limit client=%s limit=%s", client.client_host, limit)
-    return (TOO_MANY_OF_USER if client.user else TOO_MANY_OF_CLIENT).format(span)
+    return TOO_MANY_OF_USER.format(quota.limit, span) if client.user else TOO_MANY_OF_CLIENT.format(span)
 
 
 def _is_stranger(client: Client) -> bool:

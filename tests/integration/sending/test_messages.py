@@ -143,8 +143,11 @@ async def test_smtp_and_http_give_the_same_verdicts(tmp_path: Path, workers: int
     ):
         tokens = {SHOP: it.token, slow: await it.add_program(slow), off: await it.add_program(off)}
         two = {"from": slow, "to": [bob, "carl@example.net"]}
-        assert (await it.post(two, token=tokens[slow]))[0] == 429, "a deferred recipient defers the message"
+        status, answer = await it.post(two, token=tokens[slow])
+        assert status == 429, "a deferred recipient defers the message"
+        assert "this message alone has 2" in answer["error"]
         assert (await it.post(two | {"to": bob}, token=tokens[slow]))[0] == 200, "and has used up nothing"
+        assert (await it.post(two | {"to": bob}, token=tokens[slow]))[1]["error"].endswith("try again later")
         for login, sender, recipients, subject, code, wanted in cases:
             milter.script = {"E": [say(code)] * 100}
             text = f"From: {sender}\r\nSubject: {subject}\r\n\r\nHello\r\n".encode()
