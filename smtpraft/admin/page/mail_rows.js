@@ -39,6 +39,8 @@ function whyHeld(mail) {
   return [...new Set(reasons.filter(Boolean))].join(" ");
 }
 function lastReply(mail) {
+  const bounce = mail.state === "returned" && mail.steps.findLast((step) => step.what === "bounced");
+  if (bounce) return bounce.reply ?? bounce.text;
   return mail.last_reply ?? mail.steps.findLast((step) => step.reply)?.reply ?? (isQueued(mail) ? null : mail.steps.at(-1)?.text);
 }
 // The row's id is an attribute, so that `update` never reuses the row for another message.
