@@ -16,18 +16,19 @@ from release.parts import compiled_modules
 pytestmark = pytest.mark.nodes
 
 ONE_MESSAGE = """
-import smtpraft, sys
+import smtplib, smtpraft, sys
 from pathlib import Path
 from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget
-from smtpraft.tools.bench.load import send_mail
 
 assert smtpraft.__file__.startswith(sys.argv[1])
 cluster = BenchCluster(Path(sys.argv[1], "nodes"), 1)
 try:
     cluster.begin()
     target = NodesTarget(cluster, "follower")
-    print(send_mail(target.ports(), target.recipient, 1, 4096, messages=1).count)
+    with smtplib.SMTP("127.0.0.1", target.ports()[0], "client.example.org") as client:
+        refused = client.sendmail("ann@example.org", [target.recipient], b"Subject: one\\r\\n\\r\\ntext\\r\\n")
     cluster.wait_delivered()
+    print("refused:", refused)
 finally:
     cluster.kill()
 """
@@ -46,4 +47,4 @@ def test_a_cluster_takes_mail_without_the_other_compiled_modules(tmp_path, kept)
     python.chmod(0o755)
     script = f"import sys; sys.executable = {str(python)!r}{ONE_MESSAGE}"
     done = subprocess.run([python, "-c", script, tmp_path], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (0, "1\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, "refused: {}\n"), done.stderr

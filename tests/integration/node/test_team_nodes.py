@@ -78,4 +78,4 @@ async def test_tokens_work_and_end_on_every_node(
         cluster.launch(first)
         await until(first.ready, "a majority is back")
         deleted = "Deleted from the list block: spam@example.net"
-        assert await recorded(first) == [("token ann at 127.0.0.1", deleted)]
+        assert await recorded(first) == [("token ann at 127.0.0.1", deleted), ("an operator at 127.0.0.1", added)]
