@@ -132,7 +132,6 @@ def shared_table() -> str:
 def rewritten(page: str) -> str:
     """Return the page of settings with its tables regenerated."""
     tables = "".join(f"\n## [{section}]\n\n{HEAD}{''.join(rows(section))}" for section in SECTIONS)
-    tables = tables.replace("](#", "](configuration.md#")  # a docstring's bare anchor means that page
     compared = "The nodes compare these settings, and `smtpraft status` reports any difference."
     return f"{page.partition(MARK)[0]}{MARK}{tables}\n## Compared settings\n\n{compared}\n\n{shared_table()}"
 

@@ -18,7 +18,7 @@ README: Final = "../README.md"
 PAGES: Final = (README, *sorted(page.name for page in ROOT.glob("docs/*.md")))
 
 TASK_PAGES: Final = (
-    *("troubleshooting.md", "api.md", "api-reference.md", "certificates.md", "commands.md", "configuration.md"),
+    *("troubleshooting.md", "api.md", "api-reference.md", "certificates.md", "commands.md", "routes.md"),
     *("from-postfix.md", "rules.md", "tasks.md", "queue.md", "filters.md", "people.md", "page.md"),
 )
 """Pages that are typed on one cluster. In this order, no page leaves anything that hinders a later one."""
@@ -157,6 +157,12 @@ class Block(NamedTuple):
 def read(page: str) -> str:
     """Return the text of a page, by its path from docs/."""
     return (ROOT / "docs" / page).read_text("utf-8")
+
+
+def signs() -> str:
+    """Return the first column of the tables of signs, causes and cures."""
+    section = read("troubleshooting.md").partition("\n## Signs, causes and cures\n")[2].partition("\n## ")[0]
+    return "\n".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE))
 
 
 def prose(page: str) -> str:

@@ -1,5 +1,5 @@
 # Alerts for a cluster of smtpraft nodes scraped as job="smtpraft".
-# `smtpraft help manual signs` says what to do about each.
+# `smtpraft help manual troubleshooting` says what to do about each.
 # Check with: promtool check rules smtpraft.rules.yml; promtool test rules smtpraft.rules.test.yml
 groups:
   - name: smtpraft

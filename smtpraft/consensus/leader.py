@@ -240,7 +240,7 @@ def _tell_synced(raft: Raft, index: int) -> None:
     """Send SYNCED for `index` to each waiting follower whose disk forms a majority together with the leader's.
 
     Such a follower commits half a round trip before the leader does. Only the leader decides what a majority is,
-    because a follower may not have applied the newest membership. `docs/internals.md` has the safety argument.
+    because a follower may not have applied the newest membership. `ARCHITECTURE.md` has the safety argument.
     """
     membership = raft.tracker.membership
     if membership.outgoing or raft.pending_conf_index > raft.raftlog.applied_index:

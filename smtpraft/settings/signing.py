@@ -1,7 +1,7 @@
 """Builds the DKIM signer of a node or a worker. It signs a message in the form in which delivery will send it.
 
 Delivery signs too: notifications, and our own mail after a conversion. That text is in the queue already, so it is read
-in the sandbox (docs/internals.md, "Poison messages"). The private keys stay in the node.
+in the sandbox (ARCHITECTURE.md, "Poison messages"). The private keys stay in the node.
 """
 
 from __future__ import annotations

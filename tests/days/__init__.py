@@ -9,5 +9,5 @@
     real_nodes   plays a day through three real nodes
     scores       the verdict on one day, and the rates over many
 
-docs/failures.md has the scores and their limits.
+tests/README.md has the scores and their limits.
 """

@@ -1,4 +1,4 @@
-"""The verdict on one day, and the rates over many. docs/failures.md, "How often `status` is wrong", has the terms."""
+"""The verdict on one day, and the rates over many. tests/README.md, "How often `status` is wrong", has the terms."""
 
 from __future__ import annotations
 

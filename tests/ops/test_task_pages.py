@@ -31,7 +31,7 @@ smtpraft() { if test "$1" = config; then command smtpraft "$@" --dry-run; else c
 BEFORE: Final = {
     **dict.fromkeys(("api.md", "api-reference.md"), 'curl() { command curl --fail "$@"; }\n'),
     "certificates.md": CERTIFICATE,
-    "configuration.md": CERTIFICATE + ONLY_TRY_CHANGES,
+    "routes.md": CERTIFICATE + ONLY_TRY_CHANGES,
     "from-postfix.md": """mkdir -p /etc/postfix; echo 'smtp inet n - y - - smtpd' > /etc/postfix/master.cf
 printf 'myhostname = mx.example.org\\nmydestination = example.org\\nalias_maps =\\n' > /etc/postfix/main.cf
 """,

@@ -1,4 +1,4 @@
-"""The intended differences from Postfix. Each is one row of the table in docs/postfix.md, which says why."""
+"""The intended differences from Postfix. Each is one row of the table in docs/from-postfix.md, which says why."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Deliberate(NamedTuple):
     """An intended difference."""
 
     example: str
-    """A situation that shows it. The manual's row names the same one."""
+    """A situation that shows it. Its row in tests/README.md names the same one."""
     differences: Collection[Difference]
     applies: Callable[[Situation], bool]
 

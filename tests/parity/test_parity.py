@@ -1,4 +1,4 @@
-"""A node does with each recipient what Postfix does, except where docs/postfix.md says otherwise.
+"""A node does with each recipient what Postfix does, except where docs/from-postfix.md says otherwise.
 
 A fixed sample runs with `make test-nodes`, and the other situations with `make test-slow`.
 """
@@ -50,7 +50,7 @@ def test_same_fate(name: str, plays: Plays) -> None:
     problems += [f"smtpraft {each}" for each in found if not any(row.covers(situation, each) for row in DELIBERATE)]
     for row in DELIBERATE:
         if row.example == name and not any(row.covers(situation, each) for each in found):
-            problems.append("the difference that docs/postfix.md has for this example is gone")
+            problems.append("the difference that docs/from-postfix.md has for this example is gone")
     if problems:
         report = [*problems, f"again: pytest -m '' tests/parity -k {name}", repr(situation)]
         for sender, play in (("Postfix", theirs), ("smtpraft", ours)):

@@ -12,17 +12,23 @@ from .deliberate import DELIBERATE
 from .fates import Difference, Fate, State, difference
 from .situations import SITUATIONS
 
-MANUAL: Final = Path(__file__).parents[2] / "docs" / "postfix.md"
+MANUAL: Final = Path(__file__).parents[2] / "docs" / "from-postfix.md"
 METHOD: Final = Path(__file__).parents[1] / "README.md"
 DELIVERED: Final = Fate(State.DELIVERED, 1, ("a",))
 DEFERRED: Final = Fate(State.DEFERRED, 3, ())
 RETURNED: Final = Fate(State.RETURNED, 1, ())
 
 
+def table(page: Path, heading: str) -> list[list[str]]:
+    """Return the cells of the table below `heading`, without its head."""
+    section = page.read_text().partition(f"\n{heading}\n")[2].partition("\n#")[0]
+    return [row.split(" | ") for row in re.findall(r"(?m)^\| (.*) \|$", section)[1:]]
+
+
 def test_each_row_of_the_manual_is_one_exception_of_the_test() -> None:
-    section = MANUAL.read_text().partition("## Deliberate differences")[2].partition("\n## ")[0]
-    rows = re.findall(r"(?m)^\| .* \| (\S+) \|$", section)[1:]
-    assert rows == [f"`{row.example}`" for row in DELIBERATE]
+    situations = [re.sub(r"\[|\]\(.*?\)", "", row[0]) for row in table(MANUAL, "## Deliberate differences")]
+    examples = table(METHOD, "### Examples of the deliberate differences")
+    assert examples == [[text, f"`{row.example}`"] for text, row in zip(situations, DELIBERATE, strict=True)]
     assert {row.example for row in DELIBERATE} <= SITUATIONS.keys()
 
 

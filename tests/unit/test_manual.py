@@ -181,7 +181,7 @@ def test_the_readme_links_every_page() -> None:
 
 def test_the_source_files_that_the_design_and_the_list_of_tests_name_exist() -> None:
     folders = ("", "smtpraft", "smtpraft/cluster", "tests", "tests/unit/cluster")
-    pages = ("design.md", "internals.md", "reliability.md", "../CONTRIBUTING.md", "../tests/README.md")
+    pages = ("design.md", "reliability.md", "../ARCHITECTURE.md", "../CONTRIBUTING.md", "../tests/README.md")
     missing = {
         path
         for page in pages

@@ -1,6 +1,6 @@
 """Why a member is missing, and what to do: the words for `cluster/network/handshake_results.py`. No I/O.
 
-Every error that stops a node has an entry in `EXITS` and a row in docs/signs.md. No remedy erases a data
+Every error that stops a node has an entry in `EXITS` and a row in docs/troubleshooting.md. No remedy erases a data
 directory: it may hold the only copy of some mail.
 """
 

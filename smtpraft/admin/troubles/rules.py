@@ -1,7 +1,7 @@
 """Turns the state of all members into troubles, each with its remedy, and into one headline. No I/O.
 
 This is the only judge of the cluster: the status page, `smtpraft status` and `smtpraft check setup` show what it finds.
-A new trouble is one function in `RULES`, with its kind in `KINDS`, and a row in docs/signs.md.
+A new trouble is one function in `RULES`, with its kind in `KINDS`, and a row in docs/troubleshooting.md.
 """
 
 from __future__ import annotations

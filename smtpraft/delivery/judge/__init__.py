@@ -13,6 +13,7 @@
 *Own* mail is that of a user or a trusted client, and all other clients are *strangers*. A message is *returned* when it
 fails for good.
 
-docs/failures.md states the rules. `share`, `waiting` and `harm` change no delivery, except that the limit on returns
+docs/routes.md and ARCHITECTURE.md state the rules, under "When deliveries fail" and "When a delivery fails".
+`share`, `waiting` and `harm` change no delivery, except that the limit on returns
 asks whether the route is failing. A change of a rule must improve the scores of `python -m tests.days`.
 """

@@ -1,6 +1,6 @@
 """Decides whose fault a broken session is: an address's, a sender's, a server's or the destination's. No I/O.
 
-One failure affects only its own message. Three in a row are a pattern: docs/failures.md, "Broken sessions".
+One failure affects only its own message. Three in a row are a pattern: ARCHITECTURE.md, "Broken sessions".
 The first row that fits the three messages decides:
 
     one gets no reply to MAIL, or X.3.Z there without its sender's name    the server

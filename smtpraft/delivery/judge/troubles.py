@@ -1,4 +1,4 @@
-"""Decides what the operator is told of each route: the table in docs/failures.md, "What `status` reports". No I/O.
+"""Decides what the operator is told of each route: the table in ARCHITECTURE.md, "What `status` reports". No I/O.
 
 Nothing here changes what is delivered, or when.
 """

@@ -1,7 +1,7 @@
 """A server fails at each step, in each way, for each part of the mail, on each kind of route. Then it recovers.
 
 Nothing vanishes. Other mail is tried when it is due. A relay that refuses all returns at most ten messages. "Healthy"
-is earned. docs/failures.md has the rules behind that.
+is earned. docs/routes.md has the rules behind that.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Ordinary days and bad days, as senders and operators see them: docs/failures.md names the accepted limits.
+"""Ordinary days and bad days, as senders and operators see them: docs/routes.md names the accepted limits.
 
 Each bound has three values: for 10, 1,000 and 50,000 messages a day. A route needs some mail to show a fault, so the
 times leave room for a lull in the random traffic. With `-s`, each day prints its figures.

@@ -118,7 +118,7 @@ class Site:
         return found
 
     def circling(self, letter: Letter) -> set[str]:
-        """Return the recipients whose answer to `letter` would come back to them, by docs/queue-reference.md."""
+        """Return the recipients whose answer to `letter` would come back to them, by docs/queue.md."""
         is_by_orcpt = letter.orcpt == ACCOUNT
         if not self.send_as or not (is_by_orcpt or ACCOUNT in letter.to):
             return set()

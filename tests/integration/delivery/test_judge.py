@@ -1,4 +1,7 @@
-"""The rules of docs/failures.md, sentence by sentence. test_days.py and test_combinations.py combine them."""
+"""The rules for failed deliveries in docs/routes.md and ARCHITECTURE.md, sentence by sentence.
+
+test_days.py and test_combinations.py combine them.
+"""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from tests.rig.cluster.journal import Journal
 CLIENTS_PER_NODE: Final = 5
 PACE_S: Final = 0.05  # between messages of a client: enough that some are always under way, and the machine has air
 LARGE_EVERY: Final = 120
-LARGE_BYTES: Final = 2_500_000  # several entries (docs/internals.md, "Replicating a message")
+LARGE_BYTES: Final = 2_500_000  # several entries (ARCHITECTURE.md, "Replicating a message")
 FINISH_S: Final = 60.0
 
 

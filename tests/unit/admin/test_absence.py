@@ -26,7 +26,8 @@ from smtpraft.node.supervisor import PartDied
 from smtpraft.runtime.service_manager import manager
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer
 from smtpraft.types import NodeId
-from tests.manual import ROOT, read
+from tests import manual
+from tests.manual import ROOT
 
 C = NodeId("c")
 ONLY_IN_THE_LIBRARY = ("cluster/memory_machine.py", "cluster/healing/digests.py")
@@ -201,7 +202,7 @@ in_source = pytest.mark.skipif(not (ROOT / "Makefile").exists(), reason="not in 
 
 def signs() -> list[str]:
     """Return all that stands between backticks in the first column of the manual's table."""
-    return re.findall(r"`(.+?)`", "\n".join(re.findall(r"^\| (.*?) \|", read("signs.md"), re.MULTILINE)))
+    return re.findall(r"`(.+?)`", manual.signs())
 
 
 def syntax() -> Iterator[tuple[str, ast.AST]]:
@@ -222,7 +223,7 @@ def test_every_kind_of_fatal_error_has_its_remedy_and_its_row() -> None:
         if isinstance(handler, ast.ExceptHandler):
             kinds |= set(re.findall(r"\w+", ast.unparse(handler.type)))  # type: ignore[arg-type]
     assert kinds | {"Exception"} == set(EXITS), "see `EXITS` in admin/troubles/absence.py"
-    assert set(EXITS) - set(signs()) == set(), "add a row to docs/signs.md"
+    assert set(EXITS) - set(signs()) == set(), "add a row to docs/troubleshooting.md"
 
 
 @in_source

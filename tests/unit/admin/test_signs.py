@@ -17,7 +17,7 @@ from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.base.repairs import ErasureReport, StateReport
 from smtpraft.cluster.network.handshake_results import Sighting
-from tests.manual import ROOT, read
+from tests.manual import ROOT, signs
 
 pytestmark = pytest.mark.skipif(not (ROOT / "Makefile").exists(), reason="not in a tree of the source")
 
@@ -84,11 +84,6 @@ EVERYTHING_WRONG: Final = ClusterFacts(
         retired_keys=[RetiredKey("s1", 0)],
     ),
 )
-
-
-def signs() -> str:
-    """Return the first column of the tables."""
-    return "\n".join(re.findall(r"^\| (.*?) \|", read("signs.md"), re.MULTILINE))
 
 
 def test_the_table_has_exactly_the_alerts_that_are_shipped() -> None:
