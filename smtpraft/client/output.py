@@ -76,6 +76,8 @@ def as_json(value: object, indent: int | None = None) -> str:
 
 def printable(text: str) -> str:
     """Return `text` with control characters escaped, so that untrusted text is safe to print on a terminal."""
+    if text.isprintable():
+        return text
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 

@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import heapq
 import logging
-import operator
-from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from itertools import groupby, islice
-from typing import Annotated, Any, Final, Generic, Literal, NamedTuple, TypeVar
+from itertools import islice
+from typing import Annotated, Final, Generic, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from smtpraft.admin.answers import ApiError
+from smtpraft.admin.people.names import SortedNames
 from smtpraft.admin.people.sideeffects import SideEffects
 from smtpraft.admin.requests import FieldRule, PageQuery, decimal
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
@@ -41,7 +39,6 @@ from smtpraft.spool.selection import MailQuery, login_key
 log = logging.getLogger("smtpraft.admin.people")
 
 TRIES: Final = 5  # attempts to change an alias that other clients change concurrently
-RUN_NAMES: Final = 2048  # one call of `sorted` holds the GIL, for a few milliseconds at this size
 
 _Item = TypeVar("_Item", bound=Struct)
 
@@ -741,32 +738,3 @@ def api_errors() -> Iterator[None]:
         raise ApiError(409, "somebody else changed it at this moment: look at it, and try again", "conflict") from None
     except (UserError, AliasError, GrantError, BanError, ListError) as error:
         raise ApiError(400, str(error)) from None
-
-
-class SortedNames:
-    """Caches the sorted union of sequences of names, for all pages of a list. Thread-safe; use it off the loop."""
-
-    def __init__(self, order: Callable[[str], Any] | None = None) -> None:
-        """`order` is the sort key. By default that is the domain, and then the local part."""
-        self._order = order or _order
-        self._cached: tuple[Sequence[Sequence[str]], list[str]] = ((), [])
-
-    def after(self, name: str, sources: Sequence[Sequence[str]]) -> Iterator[str]:
-        """Yield the names that follow `name` in the order.
-
-        `sources` are immutable. They are sorted again only if one is not the same object as in the last call.
-        """
-        known, names = self._cached
-        if len(known) != len(sources) or not all(map(operator.is_, known, sources)):
-            runs = [
-                sorted(source[start : start + RUN_NAMES], key=self._order)
-                for source in sources
-                for start in range(0, len(source), RUN_NAMES)
-            ]
-            names = [each for each, _ in groupby(heapq.merge(*runs, key=self._order))]
-            self._cached = sources, names
-        return map(names.__getitem__, range(bisect_right(names, self._order(name), key=self._order), len(names)))
-
-
-def _order(name: str) -> tuple[str, ...]:
-    return name.rpartition("@")[::-1]

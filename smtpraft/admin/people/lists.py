@@ -18,7 +18,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.caller import HELPDESK, caller_of
-from smtpraft.admin.people.handlers import ChangeView, PeopleQuery, SortedNames, api_errors
+from smtpraft.admin.people.handlers import ChangeView, PeopleQuery, api_errors
+from smtpraft.admin.people.names import SortedNames
 from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, Time, doc

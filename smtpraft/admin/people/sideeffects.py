@@ -6,6 +6,7 @@ These changes are not refused: an operator who reorganises addresses passes thro
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 
 from smtpraft.policy.logins.users import Users
@@ -27,8 +28,7 @@ class SideEffects:
         """Name the aliases that still lead to the deleted user or alias with the canonical `name`."""
         if name.startswith("@") or self._exists(name):
             return []
-        names = self._aliases.names()
-        found = await asyncio.to_thread(lambda: sorted(alias for alias in names if self._has_target(alias, name)))
+        found = await asyncio.to_thread(self._leading_to, name, self._aliases.names())
         if not found:
             return []
         more = f" and {len(found) - NAMED_MAX} more" if len(found) > NAMED_MAX else ""
@@ -62,11 +62,21 @@ class SideEffects:
         remedy = f"To keep a copy: `smtpraft alias add {name} {name}`"
         return [f"the user {name} gets no mail, because the alias of that name leads elsewhere. {remedy}"]
 
-    def _has_target(self, alias: str, name: str) -> bool:
-        try:
-            return any(self._is_address_of(name, target) for target in self._aliases.targets(alias))
-        except KeyError:
-            return False  # deleted a moment ago
+    def _leading_to(self, name: str, aliases: Sequence[str]) -> list[str]:
+        """Return those of `aliases` that have the canonical `name` as a target, sorted."""
+        local_part = split(name)[0]
+        found = set()
+        for alias in aliases:
+            try:
+                targets = self._aliases.targets(alias)
+            except KeyError:
+                continue  # deleted a moment ago
+            for target in targets:
+                # The canonical form is slow to make, and changes only the case of an unquoted local part in ASCII.
+                may_match = local_part in target.lower() or '"' in target or not target.isascii()
+                if may_match and self._is_address_of(name, target):
+                    found.add(alias)
+        return sorted(found)
 
     def _is_address_of(self, name: str, address: str) -> bool:
         key = canonical_address(address)

@@ -332,10 +332,11 @@ async def test_a_change_says_what_it_does_to_other_users_and_aliases(
         assert "ann@ may still send as sales@" in await warning("user revoke ann@ sales@")
         assert "the user ann@ gets no mail" in await warning("alias add ann@ bob@")
         assert await warning("alias add ann@ ann@") == await warning("alias delete ann@") == ""
+        assert await warning('alias add quoted@ "a\\nn"@') == ""
         assert "the user all@ gets no mail" in await warning("user add all@ --no-password")
         assert await warning("user disable ann@") == ""
         assert "ann@ is disabled" in await warning("user app add ann@ phone")
-        assert "ann@ is still a target of all@, sales@." in await warning("user delete ann@")
+        assert "ann@ is still a target of all@, quoted@, sales@." in await warning("user delete ann@")
         assert "sales@ is still a target of all@." in await warning("alias delete sales@")
         assert await warning("user add ann@ --no-password") == "", "a new account is not disabled"
         for command, status in (
