@@ -20,7 +20,7 @@ from aiohttp import web
 from msgspec import Struct
 from msgspec.structs import replace
 
-from smtpraft.admin.access import Access, is_local, server_context
+from smtpraft.admin.access import Access, is_local
 from smtpraft.admin.answers import json_response
 from smtpraft.admin.caller import Caller, caller_of
 from smtpraft.admin.connection_limiter import Slots
@@ -28,6 +28,7 @@ from smtpraft.admin.events.record import ChangeRecord
 from smtpraft.admin.http_server import HttpServer
 from smtpraft.admin.routes import AccessRole, Endpoint, Handlers, Route, WaitSettings
 from smtpraft.admin.site import DescriptionHandlers
+from smtpraft.admin.tls import server_context
 from smtpraft.admin.token import read_token as read_token_file
 from smtpraft.config import AdminSettings, ConfigError
 from smtpraft.control.named_tokens import NamedTokens

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from smtpraft._version import __version__
-from smtpraft.cli.checks.send_rights import lost_rights
 from smtpraft.cli.settings.effective import client_for, own_status
 from smtpraft.client.exits import CommandError
 from smtpraft.cluster.base.level import FIRST, PREVIOUS
@@ -76,6 +75,8 @@ def steps_for_settings(loaded: Loaded) -> Iterator[str]:
 
 
 def _steps_for_people(loaded: Loaded) -> Iterator[str]:
+    from smtpraft.cli.checks.send_rights import lost_rights  # it loads the spool, and only an upgrade needs it
+
     try:
         lost = lost_rights(client_for(loaded), loaded.config)
     except CommandError as error:

@@ -51,7 +51,7 @@ def list(commands: Commands) -> None:  # noqa: A001 - a declaration has the name
     show.add_argument("text", metavar="TEXT", nargs="?", default="", help="only those with TEXT in entry or comment")
     files = actions.add(
         "import",
-        "cli.people.lists:import_entries",
+        "cli.people.list_import:import_entries",
         "add the entries of a file to a list",
         slow_remote(60.0),
         details="Each line has an entry, and then any comment. `a; b; c`, the lines of a hosts file and Exchange's "

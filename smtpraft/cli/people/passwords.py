@@ -8,7 +8,6 @@ from typing import Final
 
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.textfile import read_text
-from smtpraft.policy.logins.imported import IS_A_HASH, looks_like_hash
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.runtime.keyfiles.secrets import parse_password
 
@@ -21,6 +20,8 @@ def new_password(name: str, file: str | None) -> str:
     Raises:
         CommandError: the password is missing or could not be typed in a mail client. The message never quotes it.
     """
+    from smtpraft.policy.logins.imported import IS_A_HASH, looks_like_hash  # slow, and few of the commands need it
+
     password = given_password(name, file)
     if looks_like_hash(password):
         raise CommandError(Exit.DATA, IS_A_HASH)

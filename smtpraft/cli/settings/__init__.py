@@ -3,6 +3,7 @@
 commands   `config set`, `unset`, `add`, `remove`, `apply`, `history` and `undo`
 editor     `config edit`
 inspection `config show`
+listing    prints the settings of a node, for `config show`
 check      `config check`
 adoption   `config adopt`, `export` and `detach`: from the nodes' files to the document, and back
 files      writes a node's file and exported keys

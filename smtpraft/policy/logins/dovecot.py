@@ -26,13 +26,13 @@ from smtpraft.policy.logins.dovecot_link import (
     DovecotConnection,
     DovecotReply,
     DovecotUnavailable,
-    Place,
     escaped,
 )
 from smtpraft.policy.logins.dovecot_servers import DovecotServer, DovecotServers
 from smtpraft.policy.logins.failed_logins import FailedLogins
 from smtpraft.policy.logins.sasl import BANNED, Ask, SaslConversation, refused, with_domain
 from smtpraft.policy.logins.users import NAME_BYTES_MAX
+from smtpraft.policy.logins.users_setting import Place
 from smtpraft.protocols.mail.mailbox import canonical_address, complete
 from smtpraft.runtime.tasks import Tasks
 

@@ -20,13 +20,10 @@ import re
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from smtpraft.errors import SmtpRaftError
-from smtpraft.runtime.addresses import Address
-
-Place: TypeAlias = Address | str
-"""Where Dovecot listens: a TCP address, or the path of a Unix socket."""
+from smtpraft.policy.logins.users_setting import Place
 
 OK: Final = "OK"
 CONT: Final = "CONT"

@@ -24,7 +24,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from smtpraft.policy.logins.dovecot_link import DovecotConnection, DovecotReply, DovecotUnavailable, Place, open_link
+from smtpraft.policy.logins.dovecot_link import DovecotConnection, DovecotReply, DovecotUnavailable, open_link
+from smtpraft.policy.logins.users_setting import Place
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.logins.dovecot")

@@ -12,12 +12,11 @@ from smtpraft.policy.logins.bans import Bans
 from smtpraft.policy.logins.cluster import ClusterLogins
 from smtpraft.policy.logins.disabled import DisabledLogins, EnabledOnly
 from smtpraft.policy.logins.dovecot import DovecotLogins
-from smtpraft.policy.logins.dovecot_link import Place
 from smtpraft.policy.logins.failed_logins import FailedLogins
 from smtpraft.policy.logins.hashing import Hashing
 from smtpraft.policy.logins.passwords import NoArgon2, check_argon2
 from smtpraft.policy.logins.users import Users
-from smtpraft.policy.logins.users_setting import DOVECOT, parse_users
+from smtpraft.policy.logins.users_setting import DOVECOT, Place, parse_users
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.recordclient import Records

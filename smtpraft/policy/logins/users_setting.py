@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, TypeAlias
 
 from smtpraft.config import ConfigError
-from smtpraft.policy.logins.dovecot_link import Place
-from smtpraft.runtime.addresses import parse_address
+from smtpraft.runtime.addresses import Address, parse_address
+
+Place: TypeAlias = Address | str
+"""Where Dovecot listens: a TCP address, or the path of a Unix socket."""
 
 CLUSTER: Final = "cluster"
 DOVECOT: Final = "dovecot:"

@@ -21,11 +21,10 @@ from smtpraft.policy.logins.dovecot_link import (
     DovecotConnection,
     DovecotReply,
     DovecotUnavailable,
-    Place,
     open_link,
 )
 from smtpraft.policy.logins.dovecot_servers import FAILOVER_S, OFFERED
-from smtpraft.policy.logins.users_setting import parse_users
+from smtpraft.policy.logins.users_setting import Place, parse_users
 from smtpraft.protocols.mail.mailbox import split
 from smtpraft.setup.checks.envelopes import own_sender
 from smtpraft.setup.checks.ports import TIMEOUTS

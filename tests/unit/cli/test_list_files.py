@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.cli.people import lists, passwdfile
-from smtpraft.cli.people.lists import read_entries
+from smtpraft.cli.people import list_import, passwdfile
+from smtpraft.cli.people.list_import import read_entries
 from smtpraft.client.exits import CommandError
 from smtpraft.setup.postfix import aliasfile
 
@@ -109,7 +109,7 @@ def test_a_login_name_does_not_become_a_domain_without_a_word() -> None:
 @pytest.mark.parametrize(
     ("module", "limit", "read", "line"),
     [
-        (lists, "ENTRIES_MAX", lambda text: read_entries(text, "block"), "u{}@x.example"),
+        (list_import, "ENTRIES_MAX", lambda text: read_entries(text, "block"), "u{}@x.example"),
         (aliasfile, "KEPT_RECORDS_MAX", lambda text: aliasfile.read_aliases(text, "x.example"), "u{}: ann"),
         (passwdfile, "KEPT_RECORDS_MAX", lambda text: passwdfile.read_passwd(text, "x.example", ""), "u{}:hash"),
     ],

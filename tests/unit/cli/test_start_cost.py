@@ -24,13 +24,20 @@ def loaded_by(module: str) -> set[str]:
     [
         ("config set a b", SERVERS | {"smtpraft.delivery", "tomlkit"}),
         ("dkim list", SERVERS | {"msgspec"}),
-        ("config show", NODE | {"smtpraft.delivery.content"}),
+        ("config show --document", SERVERS | {"msgspec"}),
+        ("config check", NODE - {"smtpraft.node"}),  # it reads the hold
+        ("user list", SERVERS | {"msgspec"}),
+        ("block a", SERVERS | {"msgspec"}),
         ("dns", NODE),
     ],
 )
 def test_a_command_loads_only_what_it_needs(words: str, forbidden: set[str]) -> None:
     command = build_parser(words.split()[0]).parse_args(words.split()).command
     assert not loaded_by(command.partition(":")[0]) & forbidden
+
+
+def test_the_settings_of_config_show_need_no_event_loop() -> None:
+    assert not loaded_by("cli.settings.listing") & (NODE | {"asyncio", "smtpraft.delivery.content"})
 
 
 def test_the_routes_of_domain_list_need_no_event_loop() -> None:
