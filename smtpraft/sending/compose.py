@@ -51,9 +51,9 @@ VALUES_MAX: Final = 10_000  # strings, commas and brackets in the JSON, each of 
 LINE_CHARS_MAX: Final = 998  # RFC 5322 §2.1.1
 _SHORT_LINE_CHARS: Final = 78
 
-_VALUE: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[{,]', re.DOTALL)
+_VALUE: Final = re.compile(rb'"(?>[^"\\]++|\\.)*+"?|[\[{,]', re.DOTALL)
 _CONTROL: Final = re.compile("[\x00-\x08\x0a-\x1f\x7f\x85\u2028\u2029]")
-_QUOTED: Final = re.compile(r'"(?:[^"\\]|\\.)*+"')
+_QUOTED: Final = re.compile(r'"(?>[^"\\]|\\.)*+"')
 _NAMED: Final = re.compile(r"([^<]++)(<[!-;=?-~]++>)")
 _ADDRESS_IN_NAME: Final = re.compile(r"\S@\S")
 _FIELD_NAME: Final = re.compile(r"[!-9;-~]{1,76}")  # RFC 5322 §3.6.8

@@ -34,7 +34,7 @@ _DIGIT: Final = "[0-9a-hjkmnp-tv-z]"
 _ANY_CASE: Final = re.IGNORECASE | re.ASCII
 # No `%` or `!`: they can denote a source route, so a bounce to such an address would be refused.
 _ATOM: Final = r"[a-z0-9#$&'*+/=?^_`{|}~-]"
-_SENDER: Final = re.compile(rf"{_ATOM}++(?:\.{_ATOM}++)*+@[a-z0-9_-]++(?:\.[a-z0-9_-]++)*+", _ANY_CASE)
+_SENDER: Final = re.compile(rf"{_ATOM}++(?>\.{_ATOM}++)*+@[a-z0-9_-]++(?>\.[a-z0-9_-]++)*+", _ANY_CASE)
 _HEAD: Final = rf"r-({_DIGIT}{{3,{MESSAGE_ID_CHARS}}})-({_DIGIT}{{{_TIME_CHARS}}})({_DIGIT}{{{_MAC_CHARS}}})-"
 _LOCAL_PART: Final = re.compile(rf"{_HEAD}(.+)=([^=]+)", _ANY_CASE)
 _IN_TEXT: Final = re.compile(rf"{_HEAD}[^\s@<>\x80-\xff]{{1,254}}+@[a-z0-9_.-]{{1,253}}+".encode(), _ANY_CASE)
