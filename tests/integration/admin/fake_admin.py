@@ -20,6 +20,7 @@ from smtpraft.admin.troubles.readiness import Readiness
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli.parser import build_parser
 from smtpraft.client.api import ApiClient, HttpResponse
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.sender import Copy
@@ -161,7 +162,7 @@ class FakeNode:
         }
         facts |= {"voters": voters, "peers": peers, "nodes_up": voters[:2], "election": "raft", "level_waits_for": ()}
         facts |= {"lease_held": True, "lease_expires_in_ms": 1900, "has_quorum": self.quorum}
-        facts |= {"disk": "ok", "abstains": False, "level_hold": None, "level_held_by": ()}
+        facts |= {"disk": "ok", "abstains": False, "level": LEVEL, "level_hold": None, "level_held_by": ()}
         facts |= {"stalled": {}, "proposals_pending": 0, "proposal_age_s": 0.0}
         return NodeStatus(**facts)
 

@@ -53,6 +53,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
             login_problem="why",
             stray_domains=["example.net"],
             loop_percent=99,
+            is_suppression_full=True,
             not_ready=["session"],
             no_way_out=[NoWayOut("smtp.example.net", "why", "mx2")],
             wall_ahead_s=3600,
@@ -96,7 +97,9 @@ def test_the_table_quotes_the_title_of_every_kind_of_trouble() -> None:
     """A quotation is the start of a title, with an ellipsis for the words that vary."""
     leaderless = [replace(EVERYTHING_WRONG, has_quorum=False, voters=voters) for voters in ([], ["mx1"], ["mx2"])]
     leaderless += [replace(EVERYTHING_WRONG, node_id="mx1", seen={"mx1": [Sighting("mx1", "misplaced")]})]
-    found = [each for view in map(judge, [EVERYTHING_WRONG, *leaderless]) for each in (*view.troubles, *view.notices)]
+    sourceless = replace(EVERYTHING_WRONG, missing=[], conditions={"mx1": NodeCondition(lacked_sources=["news"])})
+    views = map(judge, [EVERYTHING_WRONG, *leaderless, sourceless])
+    found = [each for view in views for each in (*view.troubles, *view.notices)]
     assert {each.kind for each in found} == set(KINDS), "add the cause of the new kind to EVERYTHING_WRONG"
     quoted = [re.escape(words).replace("…", ".+") for words in re.findall(r'"(.+?)"', signs())]
     assert not [each.title for each in found if not any(re.match(pattern, each.title) for pattern in quoted)]

@@ -28,15 +28,13 @@ from smtpraft.dnscheck.nodes import nodes_of
 from smtpraft.dnscheck.record import DnsRecord, RecordState, in_zone
 from smtpraft.dnscheck.sources import source_notes, source_problems
 from smtpraft.dnscheck.spf import unauthorized
-from smtpraft.protocols.dns.message import Tlsa
-from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from smtpraft.protocols.dns.spfrecord import SpfPermError
 from smtpraft.setup.checks import next_steps
 from smtpraft.setup.checks.records import record_findings
 from smtpraft.setup.checks.servers import dane_findings
+from tests.unit.dnscheck.zone import KEY, Zone
 
 HOSTS = (MailHost("mx1.example.org", ("a",)), MailHost("mx2.example.org", ("b",)))
-KEY = "v=DKIM1; k=rsa; p=MIIB"
 PUBLISHED: Mapping[str, Sequence[str]] = {
     "A mx1.example.org": ["198.51.100.1"],
     "A mx2.example.org": ["198.51.100.2"],
@@ -47,38 +45,6 @@ PUBLISHED: Mapping[str, Sequence[str]] = {
     "TXT s1._domainkey.example.org": ["v=DKIM1;p=MI IB"],
     "TXT _dmarc.example.org": ["v=DMARC1; p=reject"],
 }
-
-
-class Zone:
-    """DNS with these records; a name whose only record is "?" cannot be asked."""
-
-    def __init__(self, records: Mapping[str, Sequence[str]]) -> None:
-        self._records = records
-
-    def _texts(self, type: str, name: str) -> Found[str]:
-        found = self._records.get(f"{type} {name}", ())
-        if "?" in found:
-            return Found(Kind.FAILED, reason="SERVFAIL")
-        return Found(Kind.FOUND, tuple(found)) if found else Found(Kind.NO_NAME)
-
-    async def texts(self, name: str) -> Found[str]:
-        return self._texts("TXT", name)
-
-    async def addresses(self, host: str, *, ipv6: bool) -> Found[str]:
-        return self._texts("AAAA" if ipv6 else "A", host)
-
-    async def pointers(self, address: str) -> Found[str]:
-        return self._texts("PTR", address)
-
-    async def exchangers(self, domain: str) -> Found[Exchanger]:
-        found = self._texts("MX", domain)
-        split = [text.split(" ") for text in found.records]
-        return Found(found.kind, tuple(Exchanger(int(number), host) for number, host in split), reason=found.reason)
-
-    async def tlsa(self, host: str, port: int) -> Found[Tlsa]:
-        found = self._texts("TLSA", host)
-        records = [Tlsa(3, int(text[2]), 1, bytes.fromhex(text[6:])) for text in found.records]
-        return Found(found.kind, tuple(records), secure=True, reason=found.reason)
 
 
 def needed(

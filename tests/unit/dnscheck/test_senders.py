@@ -13,7 +13,7 @@ from smtpraft.delivery.smtp.source import Source
 from smtpraft.dnscheck import survey
 from smtpraft.dnscheck.process import records_for
 from smtpraft.setup.checks.records import record_findings
-from tests.unit.dnscheck.test_dns import KEY, Zone
+from tests.unit.dnscheck.zone import KEY, Zone
 
 CUSTOMERS = [f"customer{number}.example" for number in range(40)]
 KEYS = {f"s1._domainkey.{domain}": KEY for domain in CUSTOMERS}
