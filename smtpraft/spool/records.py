@@ -53,6 +53,13 @@ RECORDS_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS records (space INTEGER NOT NULL, key TEXT NOT NULL, value BLOB NOT NULL,"
     " revision INTEGER NOT NULL, sum INTEGER, PRIMARY KEY (space, key)) STRICT"
 )
+_KEEP_COUNTS: Final = (
+    "CREATE TEMP TABLE IF NOT EXISTS record_counts (space INTEGER PRIMARY KEY, count INTEGER NOT NULL);"
+    "CREATE TEMP TRIGGER IF NOT EXISTS record_added AFTER INSERT ON main.records"
+    " BEGIN UPDATE record_counts SET count = count + 1 WHERE space = new.space; END;"
+    "CREATE TEMP TRIGGER IF NOT EXISTS record_deleted AFTER DELETE ON main.records"
+    " BEGIN UPDATE record_counts SET count = count - 1 WHERE space = old.space; END"
+)
 _EFFECT: Final = struct.Struct(">BQI")  # done | revision | number of changed records
 
 
@@ -222,8 +229,18 @@ def _refused(refusal: Refusal) -> tuple[Refusal, list[Record], bytes]:
 
 
 def _count(cursor: apsw.Cursor, space: int) -> int:
-    ((count,),) = cursor.execute("SELECT count(*) FROM records WHERE space = ?", (space,)).fetchall()
-    return cast(int, count)
+    """Return the number of records in a space. A connection counts them once, and its triggers keep that number.
+
+    The triggers are temporary, like those of the total, and likewise need `recursive_triggers`. So the file holds
+    nothing new, and a rollback undoes the number with the rows.
+    """
+    cursor.execute(_KEEP_COUNTS)
+    found = cursor.execute("SELECT count FROM record_counts WHERE space = ?", (space,)).fetchall()
+    if not found:
+        found = cursor.execute(
+            "INSERT INTO record_counts SELECT ?1, count(*) FROM records WHERE space = ?1 RETURNING count", (space,)
+        ).fetchall()
+    return cast(int, found[0][0])
 
 
 def disabled_logins(cursor: apsw.Cursor) -> frozenset[str]:

@@ -43,10 +43,10 @@ def import_entries(client: ApiClient, arguments: Namespace) -> int:
         remedy = "correct the lines above" if left_out else remedy
         raise CommandError(Exit.DATA, f"the input has no entries, so nothing was changed; {remedy}")
     work = Import(client, arguments, f"list:{arguments.name}", rows, left_out)
-    stored = work.stored()
     known: Any = {one["name"]: one for one in listed(client, "/v1/lists", "lists")[0]}.get(arguments.name, {})
-    _check_room(client, arguments, known.get("size", 0), {row.key for row in rows}, set(stored))
-    work.run(stored, "own", is_new=not known.get("is_complete"))
+    if (size := known.get("size", 0)) + len(rows) > ENTRIES_MAX:
+        _check_room(client, arguments, size, {row.key for row in rows}, set(work.stored))
+    work.run("own", is_new=not known.get("is_complete"))
     return work.report()
 
 

@@ -23,6 +23,7 @@ import time
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from smtpraft.cli.people.commands import PAGE, change, result_of, warn
@@ -79,8 +80,9 @@ class Import:
         self._deleted: list[str] = []
         self._told_at = time.monotonic()
 
+    @cached_property
     def stored(self) -> list[str]:
-        """Return the names that the source has now."""
+        """The names that the source had before `run`. The node searches the whole table for them."""
         names: list[str] = []
         query = {"table": self._table, "source": self._source}
         for page, is_stale in self._client.pages(
@@ -91,10 +93,10 @@ class Import:
             names += page["names"]
         return names
 
-    def run(self, stored: Sequence[str], overwrite: Overwrite, *, is_new: bool = False) -> None:
+    def run(self, overwrite: Overwrite, *, is_new: bool = False) -> None:
         """Write the rows. `overwrite` applies without `--replace`. `is_new` is for a list that rules lack so far."""
         if self._arguments.replace:
-            self._replace(stored, "all" if self._arguments.take_over else "own")
+            self._replace(self.stored, "all" if self._arguments.take_over else "own")
         else:
             self._put(self._rows, overwrite)
         if not self._arguments.dry_run and (is_new or self._deleted or self.having("added", "changed")):

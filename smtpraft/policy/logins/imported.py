@@ -143,7 +143,7 @@ def looks_like_hash(text: str) -> bool:
 
 
 def check_library(text: str) -> None:
-    """Check that this machine can compute the hash `text`, at the lowest cost of its kind.
+    """Check that this machine can compute the valid hash `text`, at the lowest cost of its kind.
 
     Raises:
         NoCrypt: it cannot.
@@ -151,7 +151,13 @@ def check_library(text: str) -> None:
     scheme, _, body = _parts(text)
     cheapest = {"1": "$1$a", "5": "$5$rounds=1000$a", "6": "$6$rounds=1000$a", "y": "$y$j75$"}
     if scheme in ("", *_CRYPT) and body.startswith("$") and not body.startswith("$argon2"):
-        _crypt(b"", cheapest.get(body[1], f"{body[:4]}04${'.' * 22}").encode())
+        _try_setting(cheapest.get(body[1], f"{body[:4]}04${'.' * 22}"))
+
+
+@cache
+def _try_setting(setting: str) -> None:
+    """Compute one hash of a kind, or raise NoCrypt. There are seven kinds, and a success is remembered."""
+    _crypt(b"", setting.encode())
 
 
 def _parts(text: str) -> tuple[str, str, str]:

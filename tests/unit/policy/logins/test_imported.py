@@ -17,6 +17,7 @@ from smtpraft.policy.logins.failed_logins import FailedLogins
 from smtpraft.policy.logins.imported import UnusableHash, check_library, looks_like_hash, parse
 from smtpraft.policy.logins.imported_accounts import ImportedAccounts
 from smtpraft.policy.logins.users import UserError, UserExists
+from smtpraft.spool.importing import ImportSource, SourceRow
 from smtpraft.spool.records import Space
 from tests.rig.parts.records import Site
 from tests.rig.sasl_client import login, plain, scram
@@ -172,3 +173,13 @@ async def test_an_import_overwrites_nothing(site: Site, logins: ClusterLogins) -
     with pytest.raises(UserError, match="user import"):
         await site.users.change_password(ANNA, SHA512)
     assert (await scram(logins, ANNA, "short")).outcome is LoginResult.WELCOME
+
+
+async def test_an_import_tries_each_kind_of_hash_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    tried: list[bytes] = []
+    crypt = imported._crypt
+    monkeypatch.setattr(imported, "_crypt", lambda password, setting: tried.append(setting) or crypt(password, setting))
+    imported._try_setting.cache_clear()
+    rows = [SourceRow(f"user{number}@example.org", [SHA512]) for number in range(20)]
+    results = await ImportSource(site.records, site.users, "file").put(rows, "none")
+    assert ({result.effect for result in results}, len(tried)) == ({"added"}, 1)
