@@ -31,7 +31,7 @@ log = logging.getLogger("smtpraft.admin.server")
 
 HEALTH_TIMEOUT_S: Final = 2.0
 OLDEST_S: Final = 0.5
-SNAPSHOT_BLOCK_BYTES: Final = 256 * 1024
+SNAPSHOT_BLOCK_BYTES: Final = 1024 * 1024
 
 _BINARY: Final = "application/octet-stream"
 _MAJORITY_PROBE: Final = frozenset({"room", "not-draining"})  # commands exclude these to find a node with a majority

@@ -81,7 +81,7 @@ class _ArchiveEdges:
 
     def write(self, block: bytes) -> None:
         self._first += block[: _EDGE_BYTES - len(self._first)]
-        self._last = (self._last + block)[-_EDGE_BYTES:]
+        self._last = (self._last + block[-_EDGE_BYTES:])[-_EDGE_BYTES:]
 
     def head(self) -> dict[str, Any] | None:
         """Return the fields of `node.json`, or None until they have arrived."""

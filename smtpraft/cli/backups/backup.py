@@ -59,14 +59,17 @@ def _write(client: ApiClient, target: Path | None, arguments: Namespace) -> tupl
     bundle = _bundle(client, is_stale=arguments.stale)
     try:
         if target is None:
-            info, size_bytes = _download(client, bundle, sys.stdout.buffer, force=arguments.force)
+            check = SnapshotCheck("the snapshot")  # a pipe cannot be read back
+            size_bytes = _download(client, bundle, sys.stdout.buffer, check.write, force=arguments.force)
+            info = check.finish()
             sys.stdout.buffer.flush()
             return info, size_bytes, 0
         was_short = rotation.make_room(target.parent, _room(client), len(bundle), may_delete=bool(arguments.keep))
-        with new_file(target, rotation.verify) as file:
-            info, size_bytes = _download(client, bundle, file, force=arguments.force)
+        verified: list[SnapshotInfo] = []
+        with new_file(target, lambda part: verified.append(rotation.verify(part))) as file:
+            size_bytes = _download(client, bundle, file, force=arguments.force)
         kept = rotation.prune(target, arguments.keep) if arguments.keep else 0
-        return info, size_bytes, kept if was_short and kept < arguments.keep else 0
+        return verified[0], size_bytes, kept if was_short and kept < arguments.keep else 0
     except BadSnapshotFile as error:
         raise CommandError(Exit.UNAVAILABLE, f"the backup is corrupt: {error}") from None
     except OSError as error:
@@ -104,16 +107,15 @@ class Meter:
             print(f"  {self.size_bytes / 1e6:.0f} MB", file=sys.stderr)
 
 
-def _download(client: ApiClient, bundle: bytes, file: BinaryIO, *, force: bool) -> tuple[SnapshotInfo, int]:
-    """Write the backup to `file`; return the snapshot's description and the number of bytes."""
+def _download(client: ApiClient, bundle: bytes, file: BinaryIO, *checks: Callable[[bytes], None], force: bool) -> int:
+    """Write the backup to `file`, and return the number of bytes. Each of `checks` sees the snapshot first."""
     print("Copying the cluster's state", file=sys.stderr)
-    check = SnapshotCheck("the snapshot")
     head_bytes = file.write(encode_head(bundle))
-    meter = Meter(check.write, file.write)
+    meter = Meter(*checks, file.write)
     fetch_snapshot(client, meter, force=force)
     if _bundle(client, is_stale=True) != bundle:  # after a `config detach`, neither part would have the settings
         raise CommandError(Exit.TEMPFAIL, "the node's settings changed during the backup: run it again")
-    return check.finish(), head_bytes + meter.size_bytes
+    return head_bytes + meter.size_bytes
 
 
 def _bundle(client: ApiClient, *, is_stale: bool) -> bytes:

@@ -16,6 +16,7 @@ from smtpraft.cli.backups.snapshot import MAKE_S
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import printable
 from smtpraft.cluster.snapshot.backup import BadSnapshotFile, read_state
+from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.control.snapshot_room import NoSnapshotRoom, RoomFacts
 
 _NAME: Final = "smtpraft-%Y%m%dT%H%M%SZ.backup"
@@ -80,11 +81,13 @@ def prune(newest: Path, keep: int) -> int:
     return min(keep, len(older) + 1)
 
 
-def verify(path: str) -> None:
-    """Read a backup from the disk, not from the cache. Raises BadSnapshotFile or OSError."""
+def verify(path: str) -> SnapshotInfo:
+    """Read a backup from the disk, not from the cache, and describe it. Raises BadSnapshotFile or OSError."""
     with open(path, "rb") as file:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        read_state(file, path, read_head(file, path)[1])
+        info = read_head(file, path)[1]
+        read_state(file, path, info)
+    return info
 
 
 def _dispensable(directory: Path) -> list[Path]:

@@ -26,7 +26,11 @@ from smtpraft.delivery.copies.files import CopyDamage, MailboxCopy, StoreDeliver
 
 FORMAT: Final = 1
 PROBLEMS_MAX: Final = 100
-BLOCK_BYTES: Final = 256 * 1024
+BLOCK_BYTES: Final = 1024 * 1024
+
+_TAR_FIELDS: Final = b"%b0000600\x000000000\x000000000\x00%011o\x00%011o\x00"  # name, mode, user, group, size, time
+_TAR_REST: Final = tarfile.TarInfo().tobuf(tarfile.USTAR_FORMAT)[156:]  # what follows the checksum
+_TAR_REST_SUM: Final = sum(b" " * 8 + _TAR_REST)  # the checksum counts itself as spaces
 
 _Copies = Iterable[MailboxCopy[StoreDelivery] | CopyDamage]
 
@@ -72,13 +76,16 @@ class ArchiveEnd(msgspec.Struct):
 
 def archive_blocks(head: ArchiveHead, copies: _Copies) -> Generator[bytes, None, None]:
     """Yield the archive in blocks of about `BLOCK_BYTES`. Each step blocks, and raises what `copies` raises."""
-    block = bytearray()
+    pieces: list[bytes] = []
+    size_bytes = 0
     for piece in _archive_pieces(head, copies):
-        block += piece
-        if len(block) >= BLOCK_BYTES:
-            yield bytes(block)
-            block.clear()
-    yield bytes(block)
+        pieces.append(piece)
+        size_bytes += len(piece)
+        if size_bytes >= BLOCK_BYTES:
+            yield b"".join(pieces)
+            pieces, size_bytes = [], 0
+    if pieces:
+        yield b"".join(pieces)
 
 
 def _archive_pieces(head: ArchiveHead, copies: _Copies) -> Iterator[bytes]:
@@ -128,11 +135,9 @@ def _small_member(name: str, content: bytes, time_ms: int) -> bytes:
 
 
 def _tar_header(name: str, size_bytes: int, time_ms: int) -> bytes:
-    member = tarfile.TarInfo(name)
-    member.size = size_bytes
-    member.mtime = time_ms // 1000
-    member.mode = 0o600
-    return member.tobuf(tarfile.USTAR_FORMAT)
+    """Return the ustar header of a private file. `TarInfo.tobuf` gives the same, but costs more than a short copy."""
+    fields = _TAR_FIELDS % (name.encode().ljust(tarfile.LENGTH_NAME, b"\0"), size_bytes, time_ms // 1000)
+    return b"%b%06o\0 %b" % (fields, sum(fields) + _TAR_REST_SUM, _TAR_REST)
 
 
 def _padding(size_bytes: int) -> bytes:
