@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benches.system import budget, builds, connections, debian, document, peers, tls
+from benches.system import budget, builds, bulk, connections, debian, document, peers, tls
 from benches.system.document import FIGURES
 from benches.system.realmail import suite as realmail
 from benches.system.realmail import tables
@@ -38,6 +38,7 @@ ALL: Final = {
     "connections": connections.measure,
     "logpeers": peers.log_beside_peers,
     "budget": budget.measure,
+    "bulk": bulk.measure,
     **SUITES,
 }
 _REAL_MAIL: Final = (
