@@ -11,6 +11,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from smtpraft.admin.answers import ApiError
+from smtpraft.admin.dns_views import CHECK_S, DnsCheckView
 from smtpraft.admin.requests import FieldRule, decimal
 from smtpraft.admin.routes import ANSWER_S, AccessRole, Handlers, get
 from smtpraft.admin.views import choices, doc
@@ -19,9 +20,7 @@ from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)
 DOMAINS_MAX: Final = 200
-RECORDS_MAX: Final = 500
 FRESH_S: Final = 30.0
-CHECK_S: Final = 60.0
 _SKIP: Final = FieldRule("skip must be a number", before=lambda text: decimal(text, 9))
 
 
@@ -32,28 +31,6 @@ class DomainView(Struct):
     destination: Annotated[str, doc("Where its mail is delivered; empty if it only sends.")]
     send_only: Annotated[bool, doc("True if it has a DKIM key, and is not local.")]
     signs: Annotated[bool, doc("True if a key of its own signs its mail.")]
-
-
-class DnsRecordView(Struct):
-    """A record that the cluster needs, as `smtpraft dns` lists it."""
-
-    domain: Annotated[str | None, doc("The mail domain that needs it; null for a record of the nodes.")]
-    name: str
-    type: str
-    values: list[str]
-    state: Annotated[str, choices("right", "missing", "different", "unknown")]
-    purpose: str
-    advice: str
-
-
-class DnsCheckView(Struct):
-    """The result of comparing the needed records with the published ones."""
-
-    time: Annotated[float, doc("The end of the check, in seconds since 1970.")]
-    records: Annotated[list[DnsRecordView], doc(f"At most {RECORDS_MAX}; those that are not right come first.")] = []
-    record_count: int = 0
-    problems: Annotated[list[str], doc("Faults besides the records, and what could not be checked.")] = []
-    hints: list[str] = []
 
 
 class CheckedDomainView(DomainView):

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import difflib
 import json
+import operator
 import tomllib
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -18,6 +20,7 @@ from smtpraft.config import SETTINGS, ConfigError
 from smtpraft.control.statements import RULES, Statement, divide, joined
 
 _WIDTH: Final = 118
+_as_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def written(text: str, name: str) -> Any:
@@ -100,7 +103,7 @@ def as_toml(value: object) -> str:
         return "[" + ", ".join(map(as_toml, value)) + "]"
     if isinstance(value, float):
         return str(int(value) if value.is_integer() else value)
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    return _as_json(value).replace("\x7f", "\\u007f")
 
 
 def _as_key(key: str) -> str:
@@ -209,6 +212,50 @@ def _differences(old: Sequence[object], new: Sequence[Any]) -> Iterator[tuple[in
 
 def _with_value(right: str, key: str, old: object, new: object) -> str:
     """Return the right side of an assignment with another value."""
+    if not (isinstance(old, list) and isinstance(new, list)):
+        return _edited(right, key, old, new)
+    # `tomlkit` takes 0.2 ms for a route. So it gets only the items that change, and a neighbour on each side.
+    lines = right.split("\n")
+    cuts = _cuts(lines)
+    same_before = _common_count(old, new)
+    same_after = _common_count(old[same_before:][::-1], new[same_before:][::-1])
+    top, skipped = next((cut for cut in reversed(cuts) if cut.items < same_before), _Cut(1, 0))
+    bottom, end = next((cut for cut in cuts if cut.items > len(old) - same_after), _Cut(len(lines), len(old)))
+    closing = ["]", ""] if bottom < len(lines) else []
+    window = "\n".join([lines[0], *lines[top:bottom], *closing])
+    edited = _edited(window, key, old[skipped:end], new[skipped : end + len(new) - len(old)]).split("\n")
+    return "\n".join([edited[0], *lines[1:top], *edited[1 : len(edited) - len(closing)], *lines[bottom:]])
+
+
+class _Cut(NamedTuple):
+    """A line end directly behind an item's comma, with the numbers of lines and items before it."""
+
+    lines: int
+    items: int
+
+
+def _cuts(lines: Sequence[str]) -> list[_Cut]:
+    """Return where the lines of a list can be parted, up to the first line that does not consist of whole items."""
+    cuts: list[_Cut] = []
+    count = 0
+    for number, line in enumerate(lines[1:], 2) if lines[0].partition("#")[0].strip() == "[" else ():
+        try:
+            found = len(tomllib.loads(f"items = [{line}\n0]")["items"]) - 1
+        except tomllib.TOMLDecodeError:
+            break
+        if found:
+            count += found
+            cuts.append(_Cut(number, count))
+    return cuts
+
+
+def _common_count(old: Sequence[object], new: Sequence[object]) -> int:
+    """Return the number of items with which both lists begin."""
+    return sum(takewhile(bool, map(operator.eq, old, new)))
+
+
+def _edited(right: str, key: str, old: object, new: object) -> str:
+    """Like `_with_value`, but it parses all of `right`."""
     import tomlkit
 
     document = tomlkit.parse(f"value ={right}")

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.admin.domains import RECORDS_MAX, DnsCheckView, DnsRecordView
+from smtpraft.admin.dns_views import RECORDS_MAX, DnsCheckView, DnsRecordView
 from smtpraft.dnscheck.certified import certificates_in
 from smtpraft.dnscheck.process import DnsCheckRequest
 from smtpraft.dnscheck.record import DnsRecord, RecordState

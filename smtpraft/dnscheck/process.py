@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from smtpraft.admin.domains import CHECK_S, DnsCheckView
+from smtpraft.admin.dns_views import CHECK_S, DnsCheckView
 from smtpraft.admin.views import JsonObject
 from smtpraft.config import Config
 from smtpraft.protocols.mail.mailbox import canonical_domain

@@ -167,7 +167,8 @@ def wanted_domains(
         raise CommandError(Exit.USAGE, f"{only} is not a public domain name such as example.org")
     routes = Routes(config.delivery.routes, local_domains=local)
     has_bounce_domain = bool(config.bounce_domains)
-    plain = [each for each in config.delivery.routes if not each.return_path and Routes([each]).has_mx]
+    checked = config.delivery.routes if has_bounce_domain else []
+    plain = [each for each in checked if not each.return_path and Routes([each]).has_mx]
     for domain in [named] if named else dict.fromkeys([*local, *signed, *rotated]):
         if is_public_hostname(domain):
             route = routes.find(f"postmaster@{domain}")

@@ -420,8 +420,8 @@ def _part_problems(config: Config) -> Iterator[str]:
     """Yield the errors that other packages' parsers find in addresses, routes and keys."""
     yield from _member_problems(config)
     routes = config.delivery.routes
-    wrong = [problem for route in routes for problem in _errors_of(Routes, [route])]
-    wrong = wrong or _errors_of(Routes, routes)  # each is valid, but one may hide another
+    if wrong := _errors_of(Routes, routes):  # only the first error; if each route is valid, one hides another
+        wrong = [problem for route in routes for problem in _errors_of(Routes, [route])] or wrong
     yield from (f"delivery.routes: {problem}" for problem in wrong)
     if not wrong:
         yield from _bare_ports(config)

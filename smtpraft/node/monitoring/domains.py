@@ -7,7 +7,7 @@ import asyncio
 import msgspec
 
 from smtpraft.admin.certificates import ASK_S, member_certificates
-from smtpraft.admin.domains import DnsCheckView
+from smtpraft.admin.dns_views import DnsCheckView
 from smtpraft.admin.identities import Identities
 from smtpraft.control.keys import KeyState, StoredKey
 from smtpraft.delivery.routes import NO_ROUTE

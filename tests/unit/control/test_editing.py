@@ -6,6 +6,7 @@ import itertools
 import tomllib
 
 import pytest
+import tomlkit
 
 from smtpraft.config import RouteSettings
 from smtpraft.control import editing
@@ -110,3 +111,36 @@ def test_a_new_item_does_not_part_the_next_one_from_its_comment() -> None:
         added = editing.set_value(text, "delivery.routes", [STORE, RouteSettings("b.org", "discard:"), REST])
         assert added == text.replace(before, new + before)
         assert editing.set_value(added, "delivery.routes", [STORE, REST]) == text
+
+
+LISTS = [
+    '[ # all\n  "a",\n  # about b\n  "b", # two\n\n  "c",\n  "d",\n  "e",\n  # the end\n] # done',
+    '[\n\t"a", "b",\n\t"c",\n\t"d", "e"\n]',
+    '[\n  "a",\n  "b",\n  """\nc""",\n  "d",\n  "e"]',
+    '[\n  "a",\n  "b"\n  , "c",\n  "d",\n  "e",\n]',
+    '["a",\n  "b",\n  "c",\n  "d",\n  "e",\n]',
+    '["a", "b", "c", "d", "e"] # one line',
+]
+
+
+@pytest.mark.parametrize("written", LISTS)
+def test_editing_a_part_of_a_list_gives_the_text_that_editing_all_of_it_does(written: str) -> None:
+    old = list("abcde")
+    for start, end in itertools.combinations_with_replacement(range(len(old) + 1), 2):
+        for items in ([], ["x"], ["x", "y"]):
+            arguments = f" {written}\n", "key", old, [*old[:start], *items, *old[end:]]
+            assert editing._with_value(*arguments) == editing._edited(*arguments)
+
+
+@pytest.mark.parametrize("place", [0, 100, 200])
+def test_only_the_neighbours_of_a_new_item_are_parsed_slowly(place: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    domains = [f"d{number}.example" for number in range(200)]
+    text = editing.set_value("", "smtp.local_domains", domains)
+    parsed: list[str] = []
+    parse = tomlkit.parse
+    monkeypatch.setattr(tomlkit, "parse", lambda part: parsed.append(part) or parse(part))
+    domains.insert(place, "new.example")
+    assert editing.set_value(text, "smtp.local_domains", domains) == editing.set_value(
+        "", "smtp.local_domains", domains
+    )
+    assert [part.count(".example") for part in parsed] == [2 if place == 100 else 1]

@@ -448,3 +448,17 @@ def test_the_error_about_a_mistyped_scheme_quotes_no_secret(url: str) -> None:
     with pytest.raises(ConfigError, match="begins with none of") as raised:
         parse_destination(url)
     assert "k7Qm2x" not in str(raised.value)
+
+
+def test_routes_that_differ_only_in_their_domain_are_parsed_once_and_none_becomes_the_default() -> None:
+    store = "smtp://10.0.0.9"
+    settings = [
+        RouteSettings("a.org", store),
+        RouteSettings("b.org", store),
+        RouteSettings("c.org", store, tls="required"),
+    ]
+    routes = Routes([*settings, RouteSettings("*", store)])
+    found = [routes.find(f"ann@{name}.org") for name in "abcd"]
+    assert found[0] is found[1]
+    assert found[0] == found[3] != found[2]
+    assert [routes.is_default(each) for each in found] == [False, False, False, True]
