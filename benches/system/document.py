@@ -12,16 +12,14 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import budget
-from benches.system.mixed.tables import speed_rows
 from benches.system.realmail import tables
 from smtpraft.tools.bench import svg
-from smtpraft.tools.bench.figures import Figures, read, spread
+from smtpraft.tools.bench.figures import Figures, spread
 from smtpraft.tools.bench.run import grid_rows
 from smtpraft.tools.bench.targets import TargetResult
 
 DETAILS: Final = Path("benches/README.md")
 FIGURES: Final = Path("benches/figures.json")
-MIXED_FIGURES: Final = Path("benches/mixed.json")
 
 _SYSTEMS: Final = {
     "smtpraft": "smtpraft, three nodes",
@@ -57,23 +55,12 @@ def write(page: Path, figures: Figures, verdicts: Sequence[TargetResult]) -> Non
     for name, part in parts(figures, verdicts).items():
         if part:
             fill(page, name, part)
-    write_speed(page, real=figures)
+    if (speed := markdown(tables.speed(figures))) and _marked(page, "speed"):
+        fill(page, "speed", speed)
     folder = (_marked(page, "peers") or [page])[0].parent / "pictures"
     folder.mkdir(exist_ok=True)
     for name, picture in pictures(figures).items():
         (folder / f"{name}.svg").write_text(picture, "utf-8")
-
-
-def write_speed(page: Path, *, real: Figures | None = None, mixed: Figures | None = None) -> None:
-    """Write the README's table. It has rows of two benchmarks: the one that is not given is read from its file."""
-    columns, rows = tables.speed(real or _saved(page, FIGURES))
-    if rows and _marked(page, "speed"):
-        fill(page, "speed", _table(columns, rows + speed_rows(mixed or _saved(page, MIXED_FIGURES))))
-
-
-def _saved(page: Path, file: Path) -> Figures:
-    path = page.absolute().parent.parent / file
-    return read(path) if path.exists() else Figures()
 
 
 def fill(page: Path, name: str, part: str) -> None:

@@ -57,15 +57,13 @@ def main() -> int:
 
 
 def write(page: Path, figures: kept.Figures) -> None:
-    """Put the tables into the manual and both READMEs. They leave out the other build."""
+    """Put the tables into benches/README.md. They leave out the other build."""
     ours = {name: values for name, values in figures.values.items() if name.split(".")[0] not in _OTHER_BUILD}
     figures = replace(figures, values=ours)
     if headlines := document.markdown(tables.headlines(figures)):
         document.fill(page, "mixed", headlines)
     if urgent := document.markdown(tables.urgent_headlines(figures)):
         document.fill(page, "urgent", urgent)
-    if tables.speed_rows(figures):
-        document.write_speed(page, mixed=figures)
     facts = "".join(f"- {name}: {value}\n" for name, value in figures.facts.items() if name in _FACTS)
     facts += "".join(f"- **{warning}**\n" for warning in dict.fromkeys(figures.warnings))
     details = [document.markdown(table(figures)) for table in (tables.waits, tables.urgent_waits, tables.costs)]

@@ -11,7 +11,7 @@ from typing import Final
 
 from benches.system.mixed.loads import LOADS
 from benches.system.mixed.tally import OtherMail, UrgentMail
-from benches.system.realmail.tables import Table, faster
+from benches.system.realmail.tables import Table
 from smtpraft.tools.bench.figures import Figures
 
 WORKERS: Final = 2
@@ -68,16 +68,6 @@ def urgent_headlines(figures: Figures) -> Table:
             if cells[0]:
                 lines.append([f"`{name}`", _URGENT[kind], *cells])
     return ["load", "the same login's urgent mail, p99 (s)", *(SYSTEMS[system] for system in _SHOWN)], lines
-
-
-def speed_rows(figures: Figures) -> list[list[str]]:
-    """Return the README's row, if both systems have run the newsletter. A mere bound on a wait names no winner."""
-    pair = [run for system in ("smtpraft", "postfix") if (run := _runs(figures).get(("newsletter", system)))]
-    if len(pair) < 2:
-        return []
-    ours, theirs = (median(run["p99_s"]) for run in pair)
-    winner = "" if any(any(run["other_missing"]) for run in pair) else faster(theirs / ours)
-    return [["deliver other mail during a newsletter, p99", *(f"{_wait(run, 'p99_s')} s" for run in pair), winner]]
 
 
 def waits(figures: Figures) -> Table:

@@ -31,16 +31,17 @@ _HEADLINES: Final = {
     "sendmail.p50_ms": "`sendmail`: one call (ms)",
 }
 _SPEED: Final = {
-    "domain.rate": "receive for a domain, with TLS, SPF, DKIM and DMARC",
-    "mx.rate": "receive with TLS, without SPF, DKIM and DMARC checks",
-    "sender-checks.rate": "receive with these checks, without TLS",
-    "submission.rate": "sign and send for users",
     "relay.rate": "relay for programs",
+    "submission.rate": "sign and send, with TLS",
+    "domain.rate": "receive for a domain, with TLS, SPF, DKIM and DMARC",
+    "mx.rate": "receive with TLS, without these checks",
+    "mx.p50_ms": "a sender's wait for `250`, at that full rate",
     "single.from_mail_p50_ms": "deliver a lone message, from `MAIL`",
     "single.arrival_p50_ms": "deliver a lone message, from its dot",
+    "large.rate": "relay messages of 12 MB for one client",
+    "sendmail.p50_ms": "one call of `sendmail`",
 }
 _KEYED: Final = {
-    "no-key": "`no-key`: as `relay`",
     "key": "`key`: with a key",
     "key-orcpt": "`key-orcpt`: with a key and ORCPT, as from a Postfix",
     "key-send-as": "`key-send-as`: with a key, to a provider with TLS and `send_as`",
@@ -73,36 +74,39 @@ def headlines(figures: Figures) -> Table:
 
 
 def keyed(figures: Figures) -> Table:
-    """Return the rates of keyed mail beside Postfix's, and our CPU time ÷ that without a key in the same round."""
+    """Return our rate and CPU time with a key ÷ those without a key in the same round."""
     lines = []
     for row, label in _KEYED.items():
-        if medians := _medians(figures, f"{row}.rate"):
-            ours, theirs, ratio = medians
-            costs = _ratios(*(figures.values[f"smtpraft.real.{each}.cpu_us"] for each in (row, "no-key")))
-            lines.append([label, f"{ours:.0f}", f"{theirs:.0f}", f"{ratio:.2f}", f"{median(costs):.2f}"])
-    return ["messages/s", _SYSTEMS["smtpraft"], "Postfix", "ratio", "smtpraft's CPU ÷ `no-key`"], lines
+        if f"smtpraft.real.{row}.rate" in figures.values:
+            rates, costs = (
+                _ratios(*(figures.values[f"smtpraft.real.{each}.{quantity}"] for each in (row, "no-key")))
+                for quantity in ("rate", "cpu_us")
+            )
+            lines.append([label, f"{median(rates):.2f}", f"{median(costs):.2f}"])
+    return ["÷ the same mail without a key", "messages/s", "CPU time"], lines
 
 
 def speed(figures: Figures) -> Table:
-    """Return the README's short form of the headlines. Each comparison names its winner."""
+    """Return the README's table. A row names a winner only if that system has won each of several rounds."""
     lines = []
     for figure, label in _SPEED.items():
         if medians := _medians(figures, figure):
             ours, theirs, ratio = medians
             if figure.endswith(".rate"):
-                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", faster(ratio)]
+                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s"]
+                lead = f"smtpraft, {ratio:.1f}x" if ratio >= 1 else f"Postfix, {1 / ratio:.1f}x"
             else:
                 ours, theirs = round(ours, 1), round(theirs, 1)  # so that the difference is that of the cells
-                winner = "smtpraft" if ours < theirs else "Postfix"
-                cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{winner}, by {abs(ours - theirs):.1f} ms"]
-            lines.append([label, *cells])
+                cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms"]
+                lead = f"{'smtpraft' if ours < theirs else 'Postfix'}, by {abs(ours - theirs):.1f} ms"
+            lines.append([label, *cells, lead if ours != theirs and _repeats(figures, figure) else "no clear lead"])
     return ["Messages", "Three nodes", "One Postfix", "Faster"], lines
 
 
-def faster(ratio: float) -> str:
-    """Return the winner and its lead. `ratio` is our speed ÷ Postfix's."""
-    winner, lead = ("smtpraft", ratio) if ratio >= 1 else ("Postfix", 1 / ratio)
-    return f"{winner}, {lead:.1f}x" if lead < 100 else f"{winner}, over 100x"
+def _repeats(figures: Figures, figure: str) -> bool:
+    """True if the figure has several rounds, and the same system is ahead in each."""
+    ratios = _ratios(*(figures.values[f"{system}.real.{figure}"] for system in ("smtpraft", "postfix")))
+    return len(ratios) > 1 and (min(ratios) > 1 or max(ratios) < 1)
 
 
 def by_cores(figures: Figures) -> Table:

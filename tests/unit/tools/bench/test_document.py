@@ -11,7 +11,7 @@ import pytest
 from benches.system import document
 from benches.system.realmail import tables
 from smtpraft.tools.bench import svg
-from smtpraft.tools.bench.figures import Figures
+from smtpraft.tools.bench.figures import Figures, read
 from smtpraft.tools.bench.targets import check_target, rows
 
 ROOT = Path(__file__).parents[4]
@@ -63,10 +63,12 @@ def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) 
     for cores, rate in {2: 200.0, 4: 400.0, 8: 800.0}.items():
         found.values |= {f"workers0.model.mx.{cores}.rate": [612.0], f"postfix.model.mx.{cores}.rate": [rate]}
     found.values |= {"workers0.model.submission.2.rate": [49.4], "workers0.model.relay.2.rate": [3080.0]}
-    found.values |= {"smtpraft.real.single.arrival_p50_ms": [3.0], "postfix.real.single.arrival_p50_ms": [2.0]}
-    found.values |= {"smtpraft.real.single.from_mail_p50_ms": [3.5], "postfix.real.single.from_mail_p50_ms": [4.0]}
-    found.values |= {f"{system}.real.no-key.rate": [777.0] for system in ("smtpraft", "postfix")}
-    found.values["smtpraft.real.no-key.cpu_us"] = [1.0]
+    found.values |= {"smtpraft.real.single.arrival_p50_ms": [3.0] * 2}
+    found.values |= {"postfix.real.single.arrival_p50_ms": [2.0] * 2}
+    found.values |= {"smtpraft.real.single.from_mail_p50_ms": [3.5] * 2}
+    found.values |= {"postfix.real.single.from_mail_p50_ms": [4.0] * 2}
+    found.values |= {"smtpraft.real.no-key.rate": [800.0], "smtpraft.real.no-key.cpu_us": [100.0]}
+    found.values |= {"smtpraft.real.key.rate": [600.0], "smtpraft.real.key.cpu_us": [150.0]}
     document.write(page, found, [check_target(row, found) for row in rows()])
     assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\|$", page.read_text("utf-8"), re.MULTILINE)
     assert "| `mx` | 3.1 | 1.5 | 0.8 |" in re.sub(" +", " ", (tmp_path / document.DETAILS).read_text("utf-8"))
@@ -76,7 +78,7 @@ def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) 
     assert "| 80/s | 20/s | smtpraft, 3.0x |\n" in speed
     assert "| 3.0 ms | 2.0 ms | Postfix, by 1.0 ms |\n" in speed
     assert "from `MAIL` | 3.5 ms | 4.0 ms | smtpraft, by 0.5 ms |" in speed
-    assert "| 777 | 777 | 1.00 | 1.00 |" in re.sub(" +", " ", page.read_text("utf-8"))
+    assert "| `key`: with a key | 0.75 | 1.50 |" in re.sub(" +", " ", page.read_text("utf-8"))
 
 
 def test_the_row_domain_comes_first_in_each_table() -> None:
@@ -88,17 +90,24 @@ def test_the_row_domain_comes_first_in_each_table() -> None:
     for name in ("headlines", "real", "targets"):
         assert "domain" in parts[name].splitlines()[2], name
     assert re.search(r"domain: .* 2\.10 +\| ≥ 2 ", parts["targets"])
-    assert tables.speed(found)[1][0][1:] == ["420/s", "200/s", "smtpraft, 2.1x"]
 
 
-def test_the_readme_has_the_saved_figures_of_real_and_of_mixed_mail(page: Path, tmp_path: Path) -> None:
-    for file in (document.FIGURES, document.MIXED_FIGURES):
-        (tmp_path / file).write_bytes((ROOT / file).read_bytes())
-    readme = tmp_path / "README.md"
-    readme.write_text("<!-- speed -->\n<!-- /speed -->\n")
-    document.write_speed(page)
-    assert "during a newsletter" in readme.read_text("utf-8")
-    assert readme.read_text("utf-8") in (ROOT / "README.md").read_text("utf-8")
+def test_the_readme_has_the_saved_figures() -> None:
+    assert document.markdown(tables.speed(read(ROOT / document.FIGURES))) in (ROOT / "README.md").read_text("utf-8")
+
+
+@pytest.mark.parametrize(
+    ("ours", "verdict"),
+    [
+        ([300.0, 420.0, 500.0], "smtpraft, 2.1x"),
+        ([90.0, 100.0, 190.0], "Postfix, 2.0x"),
+        ([190.0, 420.0, 500.0], "no clear lead"),
+        ([420.0], "no clear lead"),
+    ],
+)
+def test_the_readme_names_a_winner_only_if_all_rounds_agree(ours: list[float], verdict: str) -> None:
+    found = Figures(values={"smtpraft.real.mx.rate": ours, "postfix.real.mx.rate": [200.0] * len(ours)})
+    assert tables.speed(found)[1][0][-1] == verdict
 
 
 def test_a_load_that_was_compared_with_others_has_no_second_figure() -> None:

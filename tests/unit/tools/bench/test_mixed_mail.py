@@ -180,8 +180,8 @@ def test_the_tables_show_an_unfinished_run_as_a_bound(
     monkeypatch.setattr(sys, "argv", ["mixed", f"--read={tmp_path}/mixed.json", f"--write={manual}"])
     assert main() == 0
     row = "| 1.00 | ≥ 59.00 | 6.0 s | not finished within 60 s, 50 % arrived |"
-    assert row in re.sub(" +", " ", manual.read_text("utf-8"))
-    assert "| a password reset for another domain | 2.00 | | ≥ 60.00 |" in re.sub(" +", " ", manual.read_text("utf-8"))
+    assert row in re.sub(" +", " ", details.read_text("utf-8"))
+    assert "| a password reset for another domain | 2.00 | | ≥ 60.00 |" in re.sub(" +", " ", details.read_text("utf-8"))
     assert "| 1 of 1" in details.read_text("utf-8")
     assert "| 3 of 3" in details.read_text("utf-8")
     assert "| the other build" not in details.read_text("utf-8")

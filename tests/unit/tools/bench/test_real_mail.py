@@ -136,8 +136,8 @@ def test_the_provider_refuses_a_sender_that_was_not_rewritten(sender: str, code:
 
 def test_keyed_mail_is_compared_with_plain_mail_within_each_round() -> None:
     values = {"smtpraft.real.no-key.cpu_us": [100.0, 200.0, 400.0], "smtpraft.real.key.cpu_us": [150.0, 900.0, 400.0]}
-    values |= {"smtpraft.real.key.rate": [900.0], "postfix.real.key.rate": [300.0]}
-    assert tables.keyed(Figures(values=values))[1] == [["`key`: with a key", "900", "300", "3.00", "1.50"]]
+    values |= {"smtpraft.real.no-key.rate": [40.0, 20.0, 10.0], "smtpraft.real.key.rate": [30.0, 4.0, 10.0]}
+    assert tables.keyed(Figures(values=values))[1] == [["`key`: with a key", "0.75", "1.50"]]
 
 
 def test_postfix_is_compared_with_the_busiest_node() -> None:
@@ -152,7 +152,7 @@ def test_the_model_is_compared_with_postfix_within_each_round_and_only_where_it_
     assert tables.by_cores(Figures(values=values))[1] == [["`mx`", "", "0.9", ""]]
     values["workers2.model.mx.4.rate"] = [150.0, 300.0, 600.0]
     assert tables.by_cores(Figures(values=values))[1][1] == ["`mx`, 2 workers", "", "1.5", ""]
-    assert tables.speed(Figures(values=values))[1][0][1:] == ["1/s", "2/s", "Postfix, 2.0x"], "the README has no model"
+    assert tables.speed(Figures(values=values))[1][0][1:3] == ["1/s", "2/s"], "the README has no model"
     for setup, ours in {"measured": 200.0, "shared": 240.0}.items():
         values |= {f"workers0.model.mx.{setup}.rate": [ours], f"postfix.model.mx.{setup}.rate": [100.0]}
     assert tables.model_check(Figures(values=values))[1] == [["mx", "2.00", "2.40", "1.20"]]
