@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import groupby
 
@@ -34,13 +34,20 @@ class Extent:
 class EntryIndex:
     """The extents of a log. Not thread-safe: the caller holds a lock around every call.
 
+    One segment can hold several hundred thousand small batches. So they are kept in arrays, at 24 bytes for each and 4
+    for each entry, and not as objects of 300 bytes.
+
     Invariant: extents are contiguous, the first one begins at `first_index`, the last one ends at `last_index`.
     """
 
     def __init__(self, prev_index: int) -> None:
         self._first_index = prev_index + 1
-        self._firsts: list[int] = []
-        self._extents: list[Extent] = []
+        self._firsts = array("Q")
+        self._positions = array("Q")
+        self._segments: list[Segment] = []
+        """These three have an item for each extent."""
+        self._ends = array("I")
+        """The `ends` of all extents: an item for each entry."""
 
     @property
     def first_index(self) -> int:
@@ -50,37 +57,47 @@ class EntryIndex:
     @property
     def last_index(self) -> int:
         """The highest index in the log; `first_index - 1` if the log is empty."""
-        return self._extents[-1].last if self._extents else self._first_index - 1
+        return self._first_index + len(self._ends) - 1
 
     def append(self, extent: Extent) -> None:
         """Add an extent, first truncating any entries from its first index on."""
-        if not self._extents or self._extents[-1].last + 1 != extent.first:
-            self._make_way(extent)
-        self._firsts.append(extent.first)
-        self._extents.append(extent)
+        assert len(extent.ends) == extent.last - extent.first + 1
+        if extent.first != self._first_index + len(self._ends):
+            self._truncate(extent.first)
         segment = extent.segment
+        self._firsts.append(extent.first)
+        self._positions.append(extent.position)
+        self._segments.append(segment)
+        self._ends += extent.ends
         segment.lowest_first = min(segment.lowest_first or extent.first, extent.first)
 
-    def _make_way(self, extent: Extent) -> None:
-        assert self._first_index <= extent.first <= self.last_index + 1
-        while self._extents and self._extents[-1].first >= extent.first:
-            self._firsts.pop()
-            self._extents.pop()
-        if self._extents and self._extents[-1].last >= extent.first:
-            old = self._extents[-1]  # a reader may hold it, so it is replaced, not changed
-            self._extents[-1] = Extent(old.first, extent.first - 1, old.segment, old.position, old.ends)
+    def _truncate(self, index: int) -> None:
+        assert self._first_index <= index <= self.last_index
+        count = bisect_left(self._firsts, index)
+        del self._firsts[count:], self._positions[count:], self._segments[count:]
+        del self._ends[index - self._first_index :]
 
     def find(self, lo: int, hi: int) -> list[Extent]:
-        """Return the extents that hold `lo..hi`. The whole range must be in the index."""
+        """Return copies of the extents that hold `lo..hi`. The whole range must be in the index."""
         assert self._first_index <= lo <= hi <= self.last_index
-        begin = bisect_right(self._firsts, lo) - 1
-        return self._extents[begin : bisect_right(self._firsts, hi)]
+        places = range(bisect_right(self._firsts, lo) - 1, bisect_right(self._firsts, hi))
+        return [self._extent(place) for place in places]
+
+    def _extent(self, place: int) -> Extent:
+        first, following = self._first_of(place), self._first_of(place + 1)
+        ends = self._ends[first - self._first_index : following - self._first_index]
+        return Extent(first, following - 1, self._segments[place], self._positions[place], ends)
+
+    def _first_of(self, place: int) -> int:
+        """Return the first index of an extent, or of the next one to be appended."""
+        return self._firsts[place] if place < len(self._firsts) else self.last_index + 1
 
     def drop_through(self, prev_index: int) -> None:
         """Forget the entries up to `prev_index`, which must be the last entry of an extent."""
         count = bisect_right(self._firsts, prev_index)
-        assert not count or self._extents[count - 1].last <= prev_index
-        del self._firsts[:count], self._extents[:count]
+        assert self._first_of(count) == prev_index + 1
+        del self._firsts[:count], self._positions[:count], self._segments[:count]
+        del self._ends[: prev_index + 1 - self._first_index]
         self._first_index = prev_index + 1
 
 
