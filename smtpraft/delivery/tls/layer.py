@@ -113,11 +113,6 @@ class ClientLayer(TlsLayer):
         self._is_sealed = False
         self._flush()
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Notify the session, and drop the reference to it. The session refers to this layer, which makes a cycle."""
-        super().connection_lost(exc)
-        self._session = asyncio.Protocol()
-
     def _flush(self) -> None:
         if not self._is_sealed:
             super()._flush()

@@ -366,9 +366,10 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         return False  # `connection_lost` follows
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fail an unfinished handshake, and notify the session."""
+        """Fail an unfinished handshake, notify the session, and drop it. It refers to this layer, which is a cycle."""
         self._report_handshake(ConnectionResetError("connection lost"))
         self._session.connection_lost(exc)
+        self._session, self._is_buffered = asyncio.Protocol(), False
 
     def pause_writing(self) -> None:
         """Notify the session that the write buffer is full."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 import socket
-import types
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -15,41 +13,18 @@ from smtpraft.delivery import queues
 from smtpraft.delivery.delivery import Delivery
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.rig.certificates import Authority, context
+from tests.rig.garbage import no_collections, our_garbage
 from tests.rig.parts.delivery import A, DeliveryRig
 from tests.rig.servers.smtp_server import DISCONNECT, OK, Sink
 from tests.rig.waiting import until
 
-pytestmark = [
-    pytest.mark.usefixtures("no_collections"),
-    pytest.mark.parametrize("rig", [False, True], ids=["in the node", "in a worker"], indirect=True),
-]
+pytestmark = pytest.mark.parametrize("rig", [False, True], ids=["in the node", "in a worker"], indirect=True)
 
 
-@pytest.fixture
-def no_collections() -> Iterator[None]:
-    """Turn off automatic collections, and hide the objects of earlier tests."""
-    gc.disable()
-    gc.collect()
-    gc.freeze()
-    yield
-    gc.enable()
-
-
-def our_garbage() -> set[str]:
-    """Collect, and name the product's objects and frames that only a collection frees."""
-    gc.set_debug(gc.DEBUG_SAVEALL)
-    try:
-        gc.collect()
-        names = [
-            f"{each.f_globals['__name__']}.{each.f_code.co_name}"
-            if isinstance(each, types.FrameType)
-            else f"{type(each).__module__}.{type(each).__name__}"
-            for each in gc.garbage
-        ]
-    finally:
-        gc.set_debug(0)
-        gc.garbage.clear()
-    return {name for name in names if name.startswith("smtpraft.")}
+@pytest.fixture(autouse=True)
+def _no_collections() -> Iterator[None]:
+    with no_collections():
+        yield
 
 
 def lead_to(delivery: Delivery, sink: Sink) -> None:
