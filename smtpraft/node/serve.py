@@ -21,7 +21,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.node import ServiceHooks
 from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.errors import Stopped
-from smtpraft.node import compiled_parts, confinement, exits, logs
+from smtpraft.node import allocator, compiled_parts, confinement, exits, logs
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.event_loop import loop_factory
 from smtpraft.node.systemd import ServiceManager, inherited_sockets
@@ -59,6 +59,7 @@ def _serve(arguments: Namespace) -> int:
     path, join = arguments.config, arguments.join
     forks = ForkServer()
     forks.fork_early()
+    allocator.fix_thresholds()
     override = {} if join is None else {JOIN_VARIABLE: json.dumps(join.split(","))}
     loaded = load_or_fail(path, override)
     logs.configure(loaded.config.log.level, loaded.config.log.format)
