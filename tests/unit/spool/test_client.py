@@ -74,19 +74,31 @@ def full_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploads, "CHUNK_BYTES_MIN", CHUNK_BYTES)
 
 
-@pytest.mark.parametrize(("bytes_per_s", "round_trip_s"), [(1.25e6, 0.02), (12.5e6, 0.08), (125e6, 0.001)])
-def test_chunks_saturate_the_link_without_a_long_queue(bytes_per_s: float, round_trip_s: float) -> None:
+def upload(size_bytes: float, bytes_per_s: float, round_trip_s: float) -> tuple[list[float], float]:
+    """Return how long a small message would wait behind each chunk, and when the link has carried the last one."""
     size, now, free_at, sent, under_way, waits = uploads.ChunkSize(), 0.0, 0.0, 0, [], []
-    while sent < 50e6:
-        if len(under_way) == uploads.UPLOAD_WINDOW:
+    while sent < size_bytes:
+        if len(under_way) == size.window:
             count, began, now = under_way.pop(0)
             size.committed(count, now - began)
         free_at = max(free_at, now) + size.size_bytes / bytes_per_s
         under_way.append((size.size_bytes, now, free_at + round_trip_s))
         waits.append(free_at - now)
         sent += size.size_bytes
-    assert max(waits) < 0.25, "what a small message waits behind the chunks"
-    assert sent / free_at > 0.9 * bytes_per_s
+    return waits, free_at
+
+
+@pytest.mark.parametrize(("bytes_per_s", "round_trip_s"), [(1.25e6, 0.02), (12.5e6, 0.08), (125e6, 0.001)])
+def test_chunks_saturate_the_link_without_a_long_queue(bytes_per_s: float, round_trip_s: float) -> None:
+    waits, took_s = upload(50e6, bytes_per_s, round_trip_s)
+    assert max(waits) < 0.25
+    assert 50e6 / took_s > 0.9 * bytes_per_s
+
+
+@pytest.mark.parametrize("round_trip_s", [0.001, 0.005])
+def test_12_mb_take_14_entries_on_a_fast_link(round_trip_s: float) -> None:
+    waits, _ = upload(12e6, 125e6, round_trip_s)
+    assert len(waits) == 14
 
 
 @pytest.mark.usefixtures("full_chunks")
@@ -151,8 +163,8 @@ async def test_a_long_message_has_its_deadline_for_each_part(client: SpoolClient
         return await replicate(command, deadline_s=deadline_s)
 
     node.replicate = noted  # type: ignore[assignment, method-assign]
-    await client.accept(ENVELOPE, [bytes(6 * CHUNK_BYTES)], deadline_s=5)
-    assert waits == [5, 10, 15, 20, 20, 20, 5], "as many times as parts are under way before it"
+    await client.accept(ENVELOPE, [bytes(8 * CHUNK_BYTES)], deadline_s=5)
+    assert waits == [5, 5, 5, 10, 15, 20, 20, 20, 5], "as many times as parts are under way before it"
 
 
 @pytest.mark.usefixtures("full_chunks")
