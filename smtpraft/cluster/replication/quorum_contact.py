@@ -23,6 +23,7 @@ from smtpraft.types import NO_NODE, NodeId
 log = logging.getLogger("smtpraft.cluster.contact")
 
 HANDED_OVER: Final = "handed over"
+LEADER: Final = Role.LEADER  # a look-up in an enum is slow
 
 
 class Contact:
@@ -61,12 +62,7 @@ class Contact:
         now = self._clock()
         # A leader grants no lease, even to itself, until it has applied the entries of earlier terms. One of them may
         # have ended its own session, and other nodes may have taken over its work.
-        if (
-            leads
-            and self._core.role is Role.LEADER
-            and self.up_to_date
-            and self._core.id not in self._heartbeats.stalled
-        ):
+        if leads and self._core.role is LEADER and self.up_to_date and self._core.id not in self._heartbeats.stalled:
             self._heartbeats.holder.granted_by_quorum(self._heartbeats.quorum_contact_at(now), session)
         return self._heartbeats.holder.remaining_s(now, session)
 
@@ -88,7 +84,7 @@ class Contact:
     def silence_s(self) -> float:
         """Return the seconds since the last contact with the leader or, on the leader, with a majority."""
         now = self._clock()
-        if self._core.role is Role.LEADER:
+        if self._core.role is LEADER:
             return now - self._heartbeats.quorum_contact_at(now)
         return now - self._heartbeats.leader_contact_at if self._core.leader_id != NO_NODE else inf
 
