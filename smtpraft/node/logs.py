@@ -23,7 +23,7 @@ import msgspec
 
 from smtpraft.client.output import escape_lines
 from smtpraft.spool import messagelog
-from smtpraft.spool.messagelog import MessageEvent
+from smtpraft.spool.messagelog import MessageEvent, PlainEvent
 
 log = logging.getLogger("smtpraft.cli.logs")
 
@@ -121,7 +121,7 @@ class BackgroundHandler(logging.Handler):
             self._urgent_at = record.created
             self._urgent.set()
 
-    def take_event(self, area: str, event: MessageEvent) -> None:
+    def take_event(self, area: str, event: MessageEvent | PlainEvent) -> None:
         """Queue an INFO message event. The background thread formats it."""
         form = self.formatter
         node_and_term = form.node_and_term() if form is not None else NodeAndTerm()
@@ -221,7 +221,7 @@ class NodeAndTerm:
     term: int = 0
 
 
-_Event = tuple[float, str, MessageEvent, NodeAndTerm, str]
+_Event = tuple[float, str, MessageEvent | PlainEvent, NodeAndTerm, str]
 """(time in seconds since the epoch, logger name, event, node and term, thread name)."""
 
 
@@ -229,7 +229,7 @@ class _Formatter(logging.Formatter):
     node_and_term: Callable[[], NodeAndTerm] = NodeAndTerm
 
     def event_line(
-        self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
+        self, created: float, name: str, event: MessageEvent | PlainEvent, node_and_term: NodeAndTerm, thread: str
     ) -> str:
         """Return the log line for an INFO message event."""
         raise NotImplementedError
@@ -247,16 +247,15 @@ class TextFormatter(_Formatter):
         return _indented(text)
 
     def event_line(
-        self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
+        self, created: float, name: str, event: MessageEvent | PlainEvent, node_and_term: NodeAndTerm, thread: str
     ) -> str:
         """Return the line that `format` would produce for a record of this event."""
-        facts = event.shape.template % event.values
-        text = f"{_stamp(created)} INFO {_area(name)} {facts}{_node_text(event, node_and_term)}"
-        return _indented(text)
+        ending = _node_text(event, node_and_term) if type(event) is MessageEvent else ""
+        return _indented(f"{_stamp(created)} INFO {_area(name)} {event}{ending}")
 
 
 def _indented(text: str) -> str:
-    return escape_lines(text).replace("\n", "\n    ")
+    return text if text.isprintable() else escape_lines(text).replace("\n", "\n    ")
 
 
 def _node_text(event: MessageEvent, node_and_term: NodeAndTerm) -> str:
@@ -281,17 +280,18 @@ class JsonFormatter(_Formatter):
         return _json_line(facts)
 
     def event_line(
-        self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
+        self, created: float, name: str, event: MessageEvent | PlainEvent, node_and_term: NodeAndTerm, thread: str
     ) -> str:
         """Return the line that `format` would produce for a record of this event."""
         facts: dict[str, object] = {
             "time": _stamp(created),
             "level": "INFO",
             "area": _area(name),
-            "message": event.shape.template % event.values,
+            "message": str(event),
             "thread": thread,
         }
-        _add_event(facts, event, node_and_term)
+        if type(event) is MessageEvent:
+            _add_event(facts, event, node_and_term)
         return _json_line(facts)
 
 

@@ -63,6 +63,16 @@ class MessageEvent(msgspec.Struct, gc=False, eq=False):
         facts.update(zip(self.shape.keys, values, strict=True))
 
 
+class PlainEvent(msgspec.Struct, gc=False, eq=False):
+    """A line that each message may cause before it has an id. It is written like any record, but costs less."""
+
+    template: str
+    values: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return self.template % self.values
+
+
 def with_verdicts(event: MessageEvent, sender_results: str, rules: Sequence[str]) -> MessageEvent:
     """Return `event` with a field for each `name=result` in `sender_results`, and with `rules` if there are any."""
     fields = dict(each.split("=") for each in sender_results.split())
@@ -76,7 +86,7 @@ def _extended(shape: Shape, *keys: str) -> Shape:
     return Shape(shape.kind, (*shape.keys, *keys))
 
 
-Sink = Callable[[str, "MessageEvent"], None]
+Sink = Callable[[str, MessageEvent | PlainEvent], None]
 """Callback for an INFO event, with the logger's name. It must be quick and must not raise."""
 
 _sink: Sink | None = None
@@ -89,7 +99,7 @@ def set_sink(sink: Sink | None) -> None:
     _sink = sink
 
 
-def log_event(log: logging.Logger, event: MessageEvent) -> None:
+def log_event(log: logging.Logger, event: MessageEvent | PlainEvent) -> None:
     """Log `event` at level INFO. The caller has checked `log.isEnabledFor`."""
     if _sink is None or len(_root.handlers) != 1:
         log.info(event)

@@ -27,6 +27,7 @@ from smtpraft.spool.messagelog import (
     TRANSIENT_FAILURE,
     USER_RECEPTION,
     MessageEvent,
+    PlainEvent,
     Shape,
     log_event,
     set_sink,
@@ -75,6 +76,14 @@ def test_the_fast_path_writes_the_same_line(shape: Shape, form: TextFormatter | 
     form.node_and_term = lambda: NodeAndTerm("node-3", 5)
     event = event_of(shape)
     usual = record(event)
+    line = form.event_line(usual.created, usual.name, event, form.node_and_term(), threading.current_thread().name)
+    assert line == form.format(usual)
+
+
+@pytest.mark.parametrize("form", [TextFormatter(), JsonFormatter()], ids=lambda form: type(form).__name__)
+def test_a_plain_event_is_written_like_a_record(form: TextFormatter | JsonFormatter) -> None:
+    event = PlainEvent("filtered sender=%r trace=%s", ("100%@example.org", "a\x1b\nb"))
+    usual = logging.LogRecord("smtpraft.smtp", logging.INFO, "", 0, event.template, event.values, None)
     line = form.event_line(usual.created, usual.name, event, form.node_and_term(), threading.current_thread().name)
     assert line == form.format(usual)
 
