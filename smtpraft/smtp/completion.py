@@ -16,14 +16,14 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
+from smtpraft.protocols.mail.body import field_values
 from smtpraft.protocols.mail.header import COLON, NAME
 from smtpraft.protocols.mail.mailbox import canonical_domain, split
 from smtpraft.smtp.trace import HEADER_BYTES_SCANNED, scanned_header
 
-_BOM: Final = rb"(?:\xef\xbb\xbf)?"
-_RELEVANT: Final = re.compile(rb"\n%b(date|message-id|from|received|dkim-signature)%b" % (_BOM, COLON))
+_BOM: Final = b"\xef\xbb\xbf"
 # Delivery repairs mbox `From ` lines and a byte order mark only directly below `Received:`, so they stay there.
-_BEGINNING: Final = re.compile(rb"(?>>?From [^\n]*+\n)*+(?:%b(?=%b%b)|\Z|(?P<text>))" % (_BOM, NAME, COLON))
+_BEGINNING: Final = re.compile(rb"(?>>?From [^\n]*+\n)*+(?:(?:%b)?(?=%b%b)|\Z|(?P<text>))" % (_BOM, NAME, COLON))
 
 
 class Completion(NamedTuple):
@@ -48,14 +48,19 @@ class Completion(NamedTuple):
 def completion_of(content: list[bytes], has_login: bool) -> Completion | None:
     """Return what to add to the message of a client that may relay, or None if the message stays as it is."""
     header = scanned_header(content)
-    names = set(_RELEVANT.findall(b"\n" + header.lower()))
-    lacks_date, lacks_message_id = b"date" not in names, b"message-id" not in names
-    lacks_from = b"from" not in names and len(header) < HEADER_BYTES_SCANNED  # providers refuse a second one
-    is_relayed = not has_login and (b"received" in names or b"dkim-signature" in names)
-    if is_relayed or not (lacks_date or lacks_message_id or lacks_from):
+    lacks_date, lacks_message_id = _lacks(header, b"date"), _lacks(header, b"message-id")
+    lacks_from = _lacks(header, b"from") and len(header) < HEADER_BYTES_SCANNED  # providers refuse a second one
+    if not (lacks_date or lacks_message_id or lacks_from):
+        return None
+    is_first_hop = _lacks(header, b"received") and _lacks(header, b"dkim-signature")
+    if not (has_login or is_first_hop):
         return None
     offset, has_fields = header_start(header)
     return Completion(lacks_date, lacks_message_id, lacks_from, not has_fields, offset)
+
+
+def _lacks(header: bytes, name: bytes) -> bool:
+    return not (field_values(header, name) or field_values(header, _BOM + name))
 
 
 def naming_author(content: list[bytes], completion: Completion | None, sender: str, hostname: str) -> list[bytes]:

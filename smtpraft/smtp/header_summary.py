@@ -13,15 +13,12 @@ import re
 from typing import Final
 
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
-from smtpraft.protocols.mail.header import COLON, VALUE
+from smtpraft.protocols.mail.body import field_values
 from smtpraft.protocols.mail.repeatkey import normal_key
 from smtpraft.spool.types import SUBJECT_BYTES_MAX, HeaderSummary
 
 PLAIN_FROM_BYTES_MAX: Final = 300  # below the limit of an address, which `_PLAIN_FROM` therefore need not check
 
-_FROM: Final = re.compile(rb"\nfrom%b(%b)" % (COLON, VALUE))
-_KEY: Final = re.compile(rb"\nidempotency-key%b(%b)" % (COLON, VALUE))
-_SUBJECT: Final = re.compile(rb"\nsubject%b(%b)" % (COLON, VALUE))
 _BLANKS: Final = b" \t\r\n"
 _ADDRESS: Final = rb"([\w.+=-]++@[\w.+=-]++)"
 # Nearly all mail has one of these two forms, and `authors_of` takes ten times as long.
@@ -30,19 +27,14 @@ _PLAIN_FROM: Final = re.compile(rb'(?>"[^"\\]*+"|[^"(<@])*+<%b>|%b' % (_ADDRESS,
 
 def summary_of(section: bytes, *, with_key: bool, with_subject: bool) -> HeaderSummary:
     """Return the summary of a header section. It takes linear time."""
-    lowered = b"\n" + section.lower()
-    author = _FROM.search(lowered)
-    is_only_author = author is not None and _FROM.search(lowered, author.end()) is None
+    authors = field_values(section, b"from")
+    keys = field_values(section, b"idempotency-key") if with_key else ()
+    subjects = field_values(section, b"subject") if with_subject else ()
     return HeaderSummary(
-        header_from=_first_address(_value(section, author)) if is_only_author else "",
-        key=normal_key(_unfolded(_value(section, key))) if with_key and (key := _KEY.search(lowered)) else "",
-        subject=_unfolded(_value(section, _SUBJECT.search(lowered)))[:SUBJECT_BYTES_MAX] if with_subject else b"",
+        header_from=_first_address(authors[0]) if len(authors) == 1 else "",
+        key=normal_key(_unfolded(keys[0])) if keys else "",
+        subject=_unfolded(subjects[0])[:SUBJECT_BYTES_MAX] if subjects else b"",
     )
-
-
-def _value(section: bytes, field: re.Match[bytes] | None) -> bytes:
-    """Return the value of a field as it is written. `field` was found in the lowered section, behind an added LF."""
-    return section[field.start(1) - 1 : field.end(1) - 1] if field else b""
 
 
 def _first_address(value: bytes) -> str:

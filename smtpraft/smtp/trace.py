@@ -18,6 +18,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from smtpraft.protocols.mail.body import field_values
 from smtpraft.protocols.mail.header import section_of
 from smtpraft.protocols.mail.messageid import find_message_id
 
@@ -100,5 +101,4 @@ def message_id_of(content: list[bytes]) -> str:
 
 def count_received(content: list[bytes]) -> int:
     """Return how many `Received:` lines the header of `content` has (RFC 5321 §6.3)."""
-    header = scanned_header(content).lower()
-    return header.count(b"\nreceived:") + header.startswith(b"received:")
+    return len(field_values(scanned_header(content), b"received"))

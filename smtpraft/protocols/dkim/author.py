@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from itertools import islice
 from typing import Final
 
-from smtpraft.protocols.mail.header import COLON, SECTION_BYTES_MAX, SECTION_LINES_MAX, VALUE, tokens
+from smtpraft.protocols.mail.body import field_values
+from smtpraft.protocols.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX, tokens
 from smtpraft.protocols.mail.mailbox import canonical_domain
 
 FIELD_BYTES_MAX: Final = 4096  # limits `From:`, which is parsed on the event loop
 FIELDS_CACHED_MAX: Final = 128  # each message's field is needed several times, and authors repeat
 
-_FROM: Final = re.compile(rb"\nfrom%b(%b)" % (COLON, VALUE), re.IGNORECASE)
 _TOKEN: Final = re.compile(r'"(?>[^"\\]|\\.)*+"?|\\.?|[(<>,]|[^"\\(<>,]+', re.DOTALL)
 _DOMAIN: Final = re.compile(r"\s*([^\s<>,;:]+)")
 
@@ -30,10 +29,10 @@ def author_domain(header: bytes) -> str:
     """
     if len(header) >= SECTION_BYTES_MAX or header.count(b"\n") > SECTION_LINES_MAX:
         return ""
-    fields = list(islice(_FROM.finditer(b"\n" + header), 2))
-    if len(fields) != 1 or len(fields[0][1]) > FIELD_BYTES_MAX:
+    values = field_values(header, b"from")
+    if len(values) != 1 or len(values[0]) > FIELD_BYTES_MAX:
         return ""
-    return _domain_in(fields[0][1])
+    return _domain_in(values[0])
 
 
 @lru_cache(FIELDS_CACHED_MAX)
@@ -44,7 +43,8 @@ def _domain_in(value: bytes) -> str:
 def domain_of(value: str) -> str:
     """Return the domain of the first address in the value of a `From:` field; "" if there is none."""
     text = ""  # the candidate address, without quoted strings and comments
-    for word in tokens(value, _TOKEN):
+    words = tokens(value, _TOKEN) if "(" in value else _TOKEN.findall(value)  # only comments need the slower way
+    for word in words:
         if word == "<":
             text = ""  # the text so far was a display name
         elif word in (">", ",") and "@" in text:

@@ -5,23 +5,18 @@ The id is only compared and shown, so any value counts. Its normal form has angl
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
-from smtpraft.protocols.mail.header import COLON, VALUE
+from smtpraft.protocols.mail.body import field_values
 
 ID_BYTES_MAX: Final = 500  # twice what news allows (RFC 5536 §3.1.3); a longer id is cut
 _VALUE_BYTES_READ: Final = 2000
-_FIELD: Final = re.compile(rb"\nmessage-id%b(%b)" % (COLON, VALUE))
 
 
 def find_message_id(section: bytes) -> str:
     """Return the first Message-ID of a header section in its normal form, or "" if there is none."""
-    found = _FIELD.search(b"\n" + section.lower())
-    if found is None:
-        return ""
-    start, end = found.start(1) - 1, found.end(1) - 1
-    return _normal(section[start : min(end, start + _VALUE_BYTES_READ)])
+    values = field_values(section, b"message-id")
+    return _normal(values[0][:_VALUE_BYTES_READ]) if values else ""
 
 
 def normal_message_id(text: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from importlib import import_module
+from itertools import product
 from types import ModuleType
 
 import pytest
@@ -67,3 +68,17 @@ def test_only_bytes_are_taken(body: ModuleType) -> None:
             body.collapsed(wrong)
         with pytest.raises((TypeError, AttributeError)):
             body.survey([wrong])
+
+
+def test_fields_are_found_by_name_with_their_folded_lines(body: ModuleType) -> None:
+    section = b"FROM: a\r\nFrom-X: b\r\nX: c\r\n from: d\r\nfrom \t:e\r\n\tf\r\nFrom g\r\nfrom:"
+    assert body.field_values(section, b"from") == [b" a\r", b"e\r\n\tf\r", b""]
+    assert body.field_values(section, b"to") == body.field_values(b"", b"from") == []
+
+
+def test_the_twins_agree_on_the_fields_of_every_short_section() -> None:
+    fast = pytest.importorskip("smtpraft.protocols.mail._fastbody")
+    for count in range(6):
+        for pieces in product((b"a-", b"A-", b"a\r", b":", b" ", b"\n"), repeat=count):
+            section = b"".join(pieces)
+            assert fast.field_values(section, b"a-") == _purebody.field_values(section, b"a-")
