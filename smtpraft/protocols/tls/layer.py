@@ -20,7 +20,7 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable, Iterable
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from smtpraft.protocols.tls.reasons import reason_of as reason_of
 from smtpraft.protocols.tls.threads import HandshakeThreads
@@ -29,7 +29,11 @@ from smtpraft.runtime.turns import LoopBudget
 
 RECORD_BYTES_MAX: Final = 16_384  # RFC 8446 §5.1: the plaintext of one record
 RECEIVED_BYTES_MAX: Final = 64 * 1024
-SLICE_BYTES: Final = 8 * 1024  # passed to OpenSSL at a time: this many bytes of key updates cost some milliseconds
+SLICE_BYTES: Final = RECORD_BYTES_MAX + 22
+"""Passed to OpenSSL at a time: a full record of TLS 1.3. This many bytes of key updates cost some milliseconds.
+
+A slice that ends inside a record costs an exception.
+"""
 
 OLD_CIPHERS: Final = "DEFAULT:!kDHE:!kDHEPSK:!aDSS:@SECLEVEL=0"
 """The ciphers for versions before TLS 1.2, whose signatures OpenSSL otherwise refuses.
@@ -327,7 +331,8 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         """Pass all complete records to the session, until it pauses."""
         turns = self._turns
         incoming, session = self._incoming, self._session
-        connection = cast(Any, self.connection)._sslobj  # the C object: its wrapper only adds two calls for each record
+        wrapper: Any = self.connection
+        connection = wrapper._sslobj  # the C object: its wrapper only adds two calls for each record
         is_over = False
         try:
             while not (self._is_paused or self._has_ended):
