@@ -31,6 +31,8 @@ _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": loggi
 STDERR: Final = 2
 WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
 GATHER_S: Final = 0.05  # lines are batched this long, except errors and the first warning of a burst
+BUSY_GATHER_S: Final = 0.2  # after a batch of `BUSY_LINES`: each batch takes the GIL from the event loop
+BUSY_LINES: Final = 16
 DRAIN_S: Final = 2.0
 EVENT_BYTES: Final = 600  # the estimated size of a message event that is not formatted yet
 _QUIET: Final = ("asyncio", "aiohttp", "mail.log")  # libraries, which log only warnings and errors
@@ -148,9 +150,10 @@ class BackgroundHandler(logging.Handler):
         super().close()
 
     def _run(self) -> None:
+        gather_s = GATHER_S
         while True:
             self._some.wait()
-            self._urgent.wait(GATHER_S)
+            self._urgent.wait(gather_s)
             self._urgent.clear()
             with self._guard:
                 ends = self._closing
@@ -158,6 +161,7 @@ class BackgroundHandler(logging.Handler):
                     self._some.clear()
                 waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
                 dropped, self._dropped = self._dropped, 0
+            gather_s = BUSY_GATHER_S if len(waiting) >= BUSY_LINES else GATHER_S
             lines = [what if isinstance(what, str) else self._line(what) for what in waiting]
             if dropped:
                 lines.append(self.format(_loss(dropped)))
