@@ -63,8 +63,11 @@ class Tasks:
 
     def start(self, work: Coroutine[Any, Any, _T], name: str) -> asyncio.Task[_T]:
         """Run `work` as a task. The first word of `name` is its kind; an id or a destination may follow."""
-        with supervise(self._supervisor):  # a callback that a thread has scheduled has none to pass on
+        token = _SUPERVISOR.set(self._supervisor)  # a callback that a thread has scheduled has none to pass on
+        try:
             task = asyncio.get_running_loop().create_task(work, name=name)
+        finally:
+            _SUPERVISOR.reset(token)
         self.running[task] = None
         task.add_done_callback(self._on_done)
         return task

@@ -69,6 +69,11 @@ class _Member:
             log.exception("filter was not closed filter=%r", self.configured.entry.use)
 
 
+def _checks_hello(session: FilterSession) -> bool:
+    """True if the filter has a `hello` of its own. An empty step would still cost its timer."""
+    return type(session).hello is not FilterSession.hello
+
+
 class SessionFilters:
     """The filters of one connection."""
 
@@ -209,7 +214,7 @@ class SessionFilters:
             self._record(member, *member.standing)
         else:
             member.standing = ("connect", await self._run(member, "connect", connect))
-            if member.is_open() and not self._is_decided():
+            if member.session is not None and _checks_hello(member.session) and not self._is_decided():
                 decision = await self._run(member, "hello", hello)
                 if decision.ruling is not Ruling.PASS:
                     member.standing = ("hello", decision)

@@ -137,6 +137,8 @@ class _Session(FilterSession):
         task = self._spf
         assert task is not None, "`mail` comes first"
         if not task.done():
+            await asyncio.sleep(0)  # with cached answers, one pass of the loop is enough, and needs no timer
+        if not task.done():
             await asyncio.wait([task], timeout=wait_s)
         return task.result().result if task.done() else "temperror"
 

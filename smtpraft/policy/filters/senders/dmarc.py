@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from smtpraft.policy.filters.senders.authors import AuthorDomains
@@ -22,6 +23,7 @@ from smtpraft.policy.filters.senders.lookups import TimedLookups
 from smtpraft.protocols.dns.resolver import Kind
 
 WALK_LABELS_MAX: Final = 7
+RECORDS_CACHED_MAX: Final = 256
 RECORD_CHARS_MAX: Final = 4096
 
 _VERSION: Final = re.compile(r"[vV][ \t]*+=[ \t]*+DMARC1[ \t]*+(?:;|\Z)")
@@ -124,10 +126,13 @@ async def _domain_result(dns: TimedLookups, author: AuthorPolicy, spf: Identifie
 def record_of(texts: Sequence[str]) -> DmarcRecord | None:
     """Return the policy record among the TXT records of one name. Two of them count as none (§4.10)."""
     found = [text for text in texts if len(text) <= RECORD_CHARS_MAX and _VERSION.match(text)]
-    if len(found) != 1:
-        return None
+    return _parsed(found[0]) if len(found) == 1 else None
+
+
+@lru_cache(RECORDS_CACHED_MAX)
+def _parsed(text: str) -> DmarcRecord:
     tags: dict[str, str] = {}
-    for item in found[0].lower().split(";"):  # §4.8: malformed and unknown tags are ignored
+    for item in text.lower().split(";"):  # §4.8: malformed and unknown tags are ignored
         name, _, value = item.partition("=")
         tags.setdefault(name.strip(), value.strip())
     own = tags.get("p", "")
