@@ -36,8 +36,8 @@ CLUSTER: Final = (
     Bug(
         "a leader works before it knows what its predecessors left",
         "cluster/replication/quorum_contact.py",
-        "            and self.up_to_date\n",
-        "",
+        " is LEADER and self.up_to_date",
+        " is LEADER",
     ),
     Bug(
         "a new leader grants leases for sessions that its log has ended",
