@@ -1,12 +1,14 @@
-"""Reads and writes `HOST:PORT`, with an IPv6 address in brackets. No name is resolved."""
+"""Reads and writes `HOST:PORT`, with an IPv6 address in brackets, and reads networks. No name is resolved."""
 
 from __future__ import annotations
 
 import ipaddress
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 PORT_MAX: Final = 65535
+_NETWORKS_CACHED: Final = 16_384
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +37,16 @@ def parse_address(text: str) -> Address:
         return Address(*host_and_port(text, port_min=0))
     except ValueError as error:
         raise ValueError(f"{text!r} is not an address: {error}") from None
+
+
+@lru_cache(maxsize=_NETWORKS_CACHED)
+def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    """Parse a network of the settings. Several parts do so on the loop, at each change of any setting or key.
+
+    Raises:
+        ValueError: `text` is invalid, or has host bits.
+    """
+    return ipaddress.ip_network(text)
 
 
 def host_and_port(text: str, *, port_min: int = 1) -> tuple[str, int]:

@@ -19,7 +19,7 @@ from smtpraft.delivery.routes import SMTPS_PORT, Destination, RouteKind, Routes
 from smtpraft.policy.rules.flaws import rule_flaws
 from smtpraft.policy.rules.listindex import SUPPRESSED
 from smtpraft.protocols.mail.mailbox import canonical_domain
-from smtpraft.runtime.addresses import Address, is_loopback, parse_address
+from smtpraft.runtime.addresses import Address, is_loopback, parse_address, parse_network
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.runtime.keyfiles.secrets import read_password, read_shared_secret
 from smtpraft.settings.routing import is_trial
@@ -143,7 +143,7 @@ def sendmail_warning(config: Config) -> str:
         and (source := _own_source(listener.address))
     ]
     loopback = [source for source in sources if source.is_loopback]
-    networks = list(map(ipaddress.ip_network, config.smtp.relay_networks))
+    networks = list(map(parse_network, config.smtp.relay_networks))
     if not loopback or any(source in network for source in sources for network in networks):
         return ""
     return (

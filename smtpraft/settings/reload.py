@@ -138,7 +138,7 @@ def prepare_service(
     data_dir: Path,
 ) -> Prepared:
     """Like `prepare`, for the checked service settings of `service`. It reads no file."""
-    change = compare(running, with_service(running, service))
+    change = Change((), (), running) if service is running else compare(running, with_service(running, service))
     return _with_tables(change, new_keys, passwords, keys, routes, data_dir)
 
 

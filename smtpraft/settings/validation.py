@@ -29,7 +29,7 @@ from smtpraft.config import (
 )
 from smtpraft.protocols.mail.mailbox import TAG_DELIMITERS_ALLOWED, canonical_domain, dns_name
 from smtpraft.protocols.tls.groups import group_problem
-from smtpraft.runtime.addresses import parse_address
+from smtpraft.runtime.addresses import parse_address, parse_network
 from smtpraft.settings.values import must_be_one_of
 from smtpraft.types import parse_node_id
 
@@ -120,7 +120,7 @@ def _mail_problems(config: Config) -> Iterator[str]:
     ):
         for network in networks:
             try:
-                ipaddress.ip_network(network)
+                parse_network(network)
             except ValueError as error:
                 yield f"smtp.{key}: {error}; write it as in '10.0.0.0/8' or '2001:db8::/32'"
     if config.smtp.max_inflight_bytes < config.smtp.max_message_bytes:
@@ -284,10 +284,10 @@ def find_warnings(config: Config) -> Iterator[str]:
     if config.smtp.hostname == "localhost" and any(_reaches_outside(text) for text in config.smtp.listen):
         yield "smtp.hostname is localhost while smtp.listen is reachable from other machines; set the server's own name"
     for network in config.smtp.relay_networks:
-        if ipaddress.ip_network(network).prefixlen == 0:
+        if parse_network(network).prefixlen == 0:
             yield f"smtp.relay_networks has {network}: anyone who can connect may relay through this server"
     for network in config.smtp.proxy_protocol:
-        if ipaddress.ip_network(network).prefixlen == 0:
+        if parse_network(network).prefixlen == 0:
             yield f"smtp.proxy_protocol has {network}: anyone who can connect may claim to be any client"
     for setting, path in (
         ("cluster.secret_file", config.cluster.secret_file),

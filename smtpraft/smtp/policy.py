@@ -25,6 +25,7 @@ from smtpraft.config import SmtpSettings
 from smtpraft.protocols.mail.benchdomain import BENCH_DOMAIN
 from smtpraft.protocols.mail.hostdomain import host_domain
 from smtpraft.protocols.mail.mailbox import canonical_domain, unquoted
+from smtpraft.runtime.addresses import parse_network
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -218,7 +219,7 @@ def _strictness(recipients: str) -> int:
 
 def _matcher(texts: Iterable[str]) -> Callable[[IpAddress], bool]:
     """Return a function that is true for the addresses in these networks."""
-    networks = [ipaddress.ip_network(text) for text in texts]
+    networks = [parse_network(text) for text in texts]
 
     @lru_cache(_CLIENTS_CACHED)
     def in_networks(client: IpAddress) -> bool:

@@ -35,6 +35,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.protocols.mail.mailbox import CACHED_MAX
+from smtpraft.runtime.addresses import parse_network
 from smtpraft.spool.types import MessageInfo
 
 KEPT_MS: Final = 7 * 24 * 3600 * 1000
@@ -77,7 +78,7 @@ class Origins:
 
     def use(self, relay_networks: Iterable[str]) -> None:
         """Trust the clients in these networks from now on."""
-        self._networks = [ipaddress.ip_network(text) for text in relay_networks]
+        self._networks = [parse_network(text) for text in relay_networks]
         self._verdicts: dict[str, bool] = {}
 
     def is_own(self, info: MessageInfo) -> bool:

@@ -18,6 +18,7 @@ from smtpraft.policy.logins.passwords import NoArgon2, check_argon2
 from smtpraft.policy.logins.users import Users
 from smtpraft.policy.logins.users_setting import DOVECOT, Place, parse_users
 from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.runtime.addresses import parse_network
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.recordclient import Records
 
@@ -57,7 +58,7 @@ class NodeLogins:
     def reload(self, config: Config) -> None:
         """Apply new settings. Users log in again if their accounts move between the cluster and Dovecot."""
         smtp = config.smtp
-        self._networks = [ipaddress.ip_network(text) for text in (*smtp.relay_networks, *smtp.proxy_protocol)]
+        self._networks = [parse_network(text) for text in (*smtp.relay_networks, *smtp.proxy_protocol)]
         domains = (*smtp.local_domains, smtp.hostname)
         self._default_domain = canonical_domain(config.auth.default_domain)
         self._home = self._default_domain or domains[0]

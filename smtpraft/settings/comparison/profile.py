@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import ipaddress
 import json
 import zlib
 from collections.abc import Sequence
@@ -22,6 +21,7 @@ from smtpraft.config import NEW_DEFAULTS, SETTINGS, Config, FilterSettings, show
 from smtpraft.delivery.routes import Routes, described
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain
+from smtpraft.runtime.addresses import parse_network
 from smtpraft.settings.signing import public_records
 from smtpraft.smtp.policy import AcceptanceLimits
 
@@ -66,7 +66,7 @@ class Profile(msgspec.Struct, frozen=True):
                 [json.loads(each) if isinstance(each, str) else each for each in values], AcceptanceLimits
             )
             for network in acceptance.relay_networks:
-                ipaddress.ip_network(network)
+                parse_network(network)
             return acceptance
         return AcceptanceLimits()
 
@@ -86,7 +86,7 @@ def profile_of(config: Config, routes: Routes, keys: Sequence[DkimKey]) -> Packe
     routes_overlap = any(route.sender or route.domain.startswith(".") for route in config.delivery.routes)
     canonical: dict[str, Value] = {
         DOMAINS: sorted(set(map(canonical_domain, config.smtp_in_effect.local_domains))),
-        "smtp.relay_networks": sorted({str(ipaddress.ip_network(text)) for text in smtp.relay_networks}),
+        "smtp.relay_networks": sorted({str(parse_network(text)) for text in smtp.relay_networks}),
         "smtp.blocklists": sorted(shown_zone(canonical_domain(zone)) for zone in smtp.blocklists),
         "smtp.milters": list(map(_filter, smtp.milters)),
         "smtp.handlers": list(map(_filter, smtp.handlers)),

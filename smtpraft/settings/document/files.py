@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -47,7 +47,9 @@ def with_placeholders(own: Config) -> Config:
 
 def ignored_settings(file: Loaded, document: Config) -> list[str]:
     """Return the service settings that a node's file or environment sets to another value than `document` has."""
-    return [name for name in differing(file.config, document) if file.sources.get(name, "default") != "default"]
+    return differing(
+        file.config, document, [name for name in SETTINGS if file.sources.get(name, "default") != "default"]
+    )
 
 
 def missing_service(file: Loaded, document: Config) -> str:
@@ -69,12 +71,12 @@ def _written_service(file: Loaded) -> set[str]:
     return written.union(differing(file.config, with_placeholders(file.config)))  # a node without a file has no sources
 
 
-def differing(file: Config, document: Config) -> list[str]:
-    """Return the service settings that have different values. Keys and passwords are not compared."""
+def differing(file: Config, document: Config, names: Iterable[str] = SETTINGS) -> list[str]:
+    """Return the service settings among `names` that have different values. Keys and passwords are not compared."""
     return [
         name
-        for name, setting in SETTINGS.items()
-        if setting.service and name != KEYS and _comparable(name, file) != _comparable(name, document)
+        for name in names
+        if SETTINGS[name].service and name != KEYS and _comparable(name, file) != _comparable(name, document)
     ]
 
 

@@ -5,11 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.delivery.routes import Routes
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.settings.document.host import DocumentHost
 from smtpraft.settings.document.preparation import Preparation
+from smtpraft.smtp.policy import RelayPolicy
+from smtpraft.spool.kept import Origins
 
 
 class Parts:
@@ -76,3 +80,13 @@ async def test_a_reload_keeps_what_was_applied_during_its_trial_without_a_second
     reloaded = await preparation.for_reload(trial)
     assert (reloaded.change.merged.delivery.idle_timeout_s, reloaded.passwords) == (11, {"relay": b"new"})
     assert (reloaded.warnings, parts.trial_count) == (["a warning"], 2)
+
+
+def test_the_parts_that_a_new_key_configures_parse_no_network_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    networks = [f"10.77.{number}.0/24" for number in range(200)]
+    Origins().use(networks)
+    monkeypatch.delattr("ipaddress.ip_network")
+    origins = Origins()
+    origins.use(networks)
+    RelayPolicy(hostname="mx.example.org", relay_networks=networks, local_domains=[], postmaster="")
+    assert origins.is_trusted("10.77.199.1")
