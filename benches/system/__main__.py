@@ -5,12 +5,15 @@ from __future__ import annotations
 import argparse
 import shutil
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from benches.system import budget, builds, bulk, connections, debian, document, peers, tls
 from benches.system.document import FIGURES
+from benches.system.features import suite as features
+from benches.system.features.cases import FEATURES
 from benches.system.realmail import suite as realmail
 from benches.system.realmail import tables
 from benches.system.realmail.rounds import ROWS
@@ -39,11 +42,13 @@ ALL: Final = {
     "logpeers": peers.log_beside_peers,
     "budget": budget.measure,
     "bulk": bulk.measure,
+    "features": features.measure,
     **SUITES,
 }
-_REAL_MAIL: Final = (
+_TABLES: Final = (
     *(tables.beside_postfix, tables.headlines, tables.keyed, tables.modelled, tables.by_cores, tables.model_check),
     *(tables.against_before, tables.cpu_against_before, tables.cpu_beside_control),
+    features.table,
 )
 
 
@@ -63,7 +68,7 @@ def main() -> int:
             figures = _merged(kept.read(arguments.output), figures)
         figures.dump(arguments.output)
     if arguments.write_out != "json":
-        _print_real_mail(shown, arguments.write_out)
+        _print_tables(shown, arguments.write_out)
     status = show(shown, [check_target(row, shown) for row in rows()], arguments.write_out, judged=not arguments.quick)
     if arguments.write:
         document.write(arguments.write, figures, [check_target(row, figures) for row in rows()])
@@ -71,14 +76,15 @@ def main() -> int:
 
 
 def _measure(arguments: argparse.Namespace) -> kept.Figures:
-    """Run the suites in `--only`, where `real.ROW` selects one row of the suite `real`."""
+    """Run the suites in `--only`, where `real.ROW` and `features.FEATURE` select one part of a suite."""
     names = arguments.only.split(",") if arguments.only else list(ALL)
-    real_rows = [row for row in ROWS if "real" in names or f"real.{row}" in names]
-    names = ["real" if name.startswith("real.") and name[5:] in ROWS else name for name in names]
+    real_rows, names = _parts_of("real", ROWS, names)
+    chosen_features, names = _parts_of("features", list(FEATURES), names)
     compared = {
         "real": partial(realmail.measure, rows=real_rows, against=arguments.against, control=arguments.control),
         "sizes": partial(builds.measure, against=arguments.against),
         "writes": partial(builds.measure_writes, against=arguments.against),
+        "features": partial(features.measure, names=chosen_features),
     }
     suites = choose(",".join(names), ALL | compared)
     figures = run(suites, rounds=arguments.rounds, quick=arguments.quick)
@@ -86,8 +92,14 @@ def _measure(arguments: argparse.Namespace) -> kept.Figures:
     return figures
 
 
-def _print_real_mail(figures: kept.Figures, style: str) -> None:
-    for table in _REAL_MAIL:
+def _parts_of(suite: str, parts: Sequence[str], names: list[str]) -> tuple[list[str], list[str]]:
+    """Return the parts of `suite` that `names` select, and `names` with the suite in place of its parts."""
+    chosen = {f"{suite}.{part}": part for part in parts if suite in names or f"{suite}.{part}" in names}
+    return list(chosen.values()), [suite if name in chosen else name for name in names]
+
+
+def _print_tables(figures: kept.Figures, style: str) -> None:
+    for table in _TABLES:
         columns, lines = table(figures)
         if lines:
             print_rows(columns, lines, style)
@@ -109,7 +121,8 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--only",
         metavar="SUITE,…",
-        help=f"of {', '.join(ALL)}; real.ROW is one of {', '.join(ROWS)}; the others keep their figures",
+        help=f"of {', '.join(ALL)}; real.ROW is one of {', '.join(ROWS)}; "
+        f"features.FEATURE is one of {', '.join(FEATURES)}; the others keep their figures",
     )
     parser.add_argument(
         "--against", metavar="PROGRAM", help="real, sizes and writes also run on this smtpraft, in turn"
