@@ -213,6 +213,19 @@ listen = "127.0.0.1:{node.admin_port}"
         answers = await asyncio.gather(*(asyncio.to_thread(node.status) for node in self.nodes))
         return list(zip(self.nodes, answers, strict=True))
 
+    async def queue_length(self) -> int:
+        """Return the number of queued messages, by the node that has applied the most.
+
+        Raises:
+            NodeFailed: no node answers.
+        """
+        statuses = [status for _, status in await self.statuses() if status is not None]
+        if not statuses:
+            raise NodeFailed("no node answers\n" + "\n".join(node.log_tail() for node in self.nodes))
+        queue = max(statuses, key=lambda status: int(str(status["applied_index"])))["queue"]
+        assert isinstance(queue, dict)
+        return sum(queue.values())
+
     async def stop(self) -> dict[str, int]:
         """Send SIGTERM to all nodes at once; return their exit statuses (-9 for a node that did not exit in time)."""
         for node in self.nodes:

@@ -33,7 +33,7 @@ PHASES: Final = (
 )  # per phase: the share of messages acknowledged at the kill, and the share that may be sent at full speed
 DOWN_S: Final = 1.0
 NEXT_REPLY_S: Final = 15.0  # the longest failover that the demo waits for
-QUIET_S: Final = 20.0  # after this long without a delivery, missing messages count as lost
+QUIET_S: Final = 20.0  # after this long without a delivery, the demo stops waiting
 SENDING_S: Final = 85.0
 SETTLE_S: Final = 10.0
 PROGRESS_S: Final = 0.5
@@ -41,6 +41,7 @@ PROGRESS_LINE_S: Final = 2.0
 _ROWS: Final = {
     "acknowledged": "acknowledged",
     "delivered": "delivered",
+    "queued": "still queued",
     "lost": "lost",
     "damaged": "damaged",
     "repeated": "delivered twice (SMTP allows it after a crash)",
@@ -64,6 +65,18 @@ class DemoResult:
     digests: dict[str, str]
     exits: dict[str, int]
     note: str
+    in_queue: int = 0
+    """The messages that were in the cluster's queue at the end."""
+
+    @property
+    def queued(self) -> int:
+        """The number of acknowledged messages that have not arrived, but are still in the queue."""
+        return min(self.book.lost, self.in_queue)
+
+    @property
+    def lost(self) -> int:
+        """The number of acknowledged messages that have neither arrived, nor are in the queue."""
+        return self.book.lost - self.queued
 
     @property
     def good(self) -> bool:
@@ -73,7 +86,8 @@ class DemoResult:
         """Return a phrase for each check that has failed."""
         book = self.book
         counts = {
-            "acknowledged messages lost": book.lost,
+            "acknowledged messages lost": self.lost,
+            f"acknowledged messages still queued after {QUIET_S:.0f} s without a delivery": self.queued,
             "messages damaged or misrouted": book.damaged + book.strange + book.misrouted,
             "refused messages delivered": book.refused_but_delivered,
             "messages never acknowledged": self.taken - book.acknowledged,
@@ -101,7 +115,8 @@ class DemoResult:
             "sent": self.taken,
             "acknowledged": book.acknowledged,
             "delivered": book.acknowledged - book.lost,
-            "lost": book.lost,
+            "queued": self.queued,
+            "lost": self.lost,
             "repeated": book.repeated,
             "damaged": book.damaged + book.strange + book.misrouted,
             "refused": len(book.of(AttemptOutcome.REFUSED)),
@@ -191,6 +206,7 @@ class _Demo:
             await self._wait_delivered()
             self.phase = "comparing the nodes"
             digests, compiled = await self._compare()
+            in_queue = await self.cluster.queue_length()
             self.phase = "stopping"
             exits = await self.cluster.stop()
         finally:
@@ -199,7 +215,7 @@ class _Demo:
             sink.close()
             self._clear_line()
         rate = self.full_speed_messages / self.full_speed_s if self.full_speed_s else 0.0
-        return DemoResult(self.count, self.supply.taken, self.book, rate, compiled, digests, exits, self.note)
+        return DemoResult(self.count, self.supply.taken, self.book, rate, compiled, digests, exits, self.note, in_queue)
 
     def _arrived(self, recipients: list[str], content: bytes) -> None:
         self.last_arrival = time.monotonic()
@@ -325,5 +341,6 @@ def _print_result(result: DemoResult, style: str) -> None:
     shown = facts | {"kill_to_next_250_ms": ", ".join(f"{wait}" for wait in waits)}
     shown["compiled"] = "yes" if result.compiled else "no"
     print()
-    print_rows(("RESULT", "VALUE"), [(label, shown[name]) for name, label in _ROWS.items()], "table")
+    rows = [(label, shown[name]) for name, label in _ROWS.items() if name != "queued" or result.queued]
+    print_rows(("RESULT", "VALUE"), rows, "table")
     print(result.verdict())
