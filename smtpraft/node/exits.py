@@ -11,7 +11,6 @@ import contextlib
 import errno
 import logging
 import os
-import sqlite3
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -22,10 +21,10 @@ from smtpraft.cluster import NodeOptions, NodeStatus, Peer
 from smtpraft.cluster.network.handshake import ANY_CLUSTER, NodeIdentity
 from smtpraft.cluster.operations.discovery import CannotJoin
 from smtpraft.cluster.operations.identify import report_exit
-from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.config import Config, ConfigError
 from smtpraft.consensus import LogConflict
-from smtpraft.errors import Fatal, NewerFormat, SmtpRaftError
+from smtpraft.errors import Fatal, NewerFormat
+from smtpraft.node.stored_notes import stored_notes
 from smtpraft.node.supervisor import PartDied
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.settings.loading import node_options
@@ -157,14 +156,9 @@ async def report(
 
 
 def _stored_peers(options: NodeOptions) -> list[Peer]:
-    """Return the other members as of the database's last checkpoint, or none. No file is locked or changed."""
-    uri = Path(options.data_dir, "spool", "queue.db").as_uri()
-    try:
-        with contextlib.closing(sqlite3.connect(f"{uri}?mode=ro&immutable=1", uri=True)) as database:
-            (notes,) = database.execute("SELECT notes FROM meta").fetchone()
-        members = Sessions.decode(notes).members.by_id.values()
-    except (sqlite3.Error, SmtpRaftError, TypeError, ValueError):
-        return []
+    """Return the other members that the database knows, or none."""
+    notes = stored_notes(str(options.data_dir))
+    members = notes.members.by_id.values() if notes else ()
     return [member.peer for member in members if member.id != options.node_id]
 
 

@@ -1,20 +1,21 @@
 """The steps of the changelog's "What you must do" that concern one node's cluster, for `config check`.
 
-They are named while the node runs an earlier release, or holds the level. A state that is a fault in every release has
-its warning in `settings/advice.py` instead.
+They are named while the node runs an earlier release, is stopped with the data of one, or holds the level. A state that
+is a fault in every release has its warning in `settings/advice.py` instead.
 """
 
 from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.cli.settings.effective import client_for, own_status
+from smtpraft.cli.checks.level import ReachedLevel, reached_level
+from smtpraft.cli.settings.effective import client_for
 from smtpraft.client.exits import CommandError
-from smtpraft.cluster.base.level import FIRST, PREVIOUS
+from smtpraft.cluster.base.level import LEVEL, PREVIOUS
 from smtpraft.control import old_cluster
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import RouteKind, Routes
@@ -28,11 +29,11 @@ _CHANGELOG: Final = "`smtpraft help manual changelog` explains these steps of th
 
 def upgrade_steps(loaded: Loaded) -> list[str]:
     """Return one line for each step, or none if no upgrade is under way. `loaded` has the settings in effect."""
-    data_dir = loaded.config.node.data_dir
-    status = own_status(loaded) if os.path.isdir(data_dir) else {}
-    if status.get("version", __version__) == __version__ and not os.path.lexists(hold_level.path_in(data_dir)):
+    reached = reached_level(loaded)
+    is_earlier = reached.version != __version__ if reached.version else 0 < reached.level < LEVEL
+    if not is_earlier and not os.path.lexists(hold_level.path_in(loaded.config.node.data_dir)):
         return []
-    steps = [*_steps_for_level(status), *steps_for_settings(loaded), *_steps_for_people(loaded)]
+    steps = [*_steps_for_level(reached), *steps_for_settings(loaded), *_steps_for_people(loaded)]
     return [*(f"upgrade: {step}" for step in steps), _CHANGELOG] if steps else []
 
 
@@ -90,6 +91,6 @@ def _steps_for_people(loaded: Loaded) -> Iterator[str]:
         yield f"{user} loses the right to send as {address}; to keep it, run `{grant}`"
 
 
-def _steps_for_level(status: Mapping[str, Any]) -> Iterator[str]:
-    if status.get("peers") and (level := status.get("level", FIRST.cluster)) < PREVIOUS:
-        yield f"{old_cluster.too_low(level)}. {old_cluster.STOP_ALL}"
+def _steps_for_level(reached: ReachedLevel) -> Iterator[str]:
+    if reached.has_peers and reached.level < PREVIOUS:
+        yield f"{old_cluster.too_low(reached.level)}. {old_cluster.STOP_ALL}"

@@ -162,6 +162,8 @@ async def test_a_node_that_holds_the_level_refuses_the_route_in_its_file(tmp_pat
         stage.kill(node)
         for level in (8, 1):
             hold.write_text(f"{level}\n")
+            checked = await smtpraft("config", "check", "--config", config_of(node))
+            assert (checked.returncode, "needs level 9" in checked.stderr) == (78, True)
             status, logged = await stage.cluster.fails_to_start(node)
             assert (status, "needs level 9" in logged) == (78, True)
         hold.unlink()

@@ -1,0 +1,68 @@
+"""Finds the cluster's level, whether the node runs or not, and checks the hold and the settings against it."""
+
+from __future__ import annotations
+
+import os
+from typing import NamedTuple
+
+from smtpraft.cli.settings.effective import InEffect, own_status
+from smtpraft.cluster.base.level import FIRST, PREVIOUS
+from smtpraft.config import ConfigError
+from smtpraft.control.route_levels import level_needed
+from smtpraft.node import hold_level
+from smtpraft.settings.loading import Loaded
+from smtpraft.setup.checks.unit import owner_may_read
+
+
+class ReachedLevel(NamedTuple):
+    """What one node knows of its cluster's level."""
+
+    level: int = 0
+    """0 if the node has no data yet, or this user cannot read it."""
+    has_peers: bool = False
+    version: str = ""
+    """The release that the node runs. Empty if the node does not answer."""
+
+
+def reached_level(loaded: Loaded) -> ReachedLevel:
+    """Ask the node of `loaded`, or else read its data directory."""
+    data_dir = loaded.config.node.data_dir
+    if not os.path.isdir(data_dir):
+        return ReachedLevel()
+    if status := own_status(loaded):
+        return ReachedLevel(status.get("level", FIRST.cluster), bool(status.get("peers")), status.get("version", ""))
+    from smtpraft.node.stored_notes import stored_notes  # it loads SQLite
+
+    if (notes := stored_notes(data_dir)) is None:
+        return ReachedLevel()
+    members = notes.members.by_id  # the first release stored none
+    return ReachedLevel(notes.cluster_level, len(members) > 1 if members else bool(loaded.config.cluster.peers))
+
+
+def level_hold(settings: InEffect) -> list[str]:
+    """Name the hold on the level, if there is one. Raises ConfigError if it would stop the node's start."""
+    config = settings.loaded.config
+    data_dir = config.node.data_dir
+    if (hold := hold_level.read(data_dir)) is None:
+        return []
+    if not owner_may_read(data_dir, path := hold_level.path_in(data_dir)):
+        raise ConfigError(f"{path} cannot be read by the node's user; run `chmod 644 {path}`")
+    reached = reached_level(settings.loaded).level
+    if not settings.is_adopted:
+        hold_level.check_routes(config.delivery.routes, hold, reached)
+    return [hold_level.warning(data_dir, hold, reached)]
+
+
+def early_routes(settings: InEffect) -> list[str]:
+    """Warn of routes in the node's file that wait for a higher level. Unlike a hold, that does not stop a start."""
+    config = settings.loaded.config
+    if settings.is_adopted or (needed := level_needed(config.delivery.routes)) <= PREVIOUS:
+        return []
+    reached = reached_level(settings.loaded).level
+    if FIRST.cluster < reached < needed:
+        state = f"the cluster is at level {reached}"
+    elif reached <= FIRST.cluster and hold_level.read(config.node.data_dir) == FIRST.cluster:
+        state = f"{hold_level.FILE_NAME} keeps a new cluster at level {PREVIOUS}"
+    else:
+        return []
+    return [f"delivery.routes: a route needs level {needed}, but {state}; add it when the upgrade is finished"]

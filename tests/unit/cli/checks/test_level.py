@@ -1,0 +1,88 @@
+"""`config check` knows the level of a stopped node from its data directory."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import apsw
+import msgspec
+import pytest
+
+from smtpraft.cli import main
+from smtpraft.client.exits import Exit
+from smtpraft.cluster.state.members import Members
+from smtpraft.versions import NOTES
+
+LATER_ROUTES = (
+    '{ domain = "*", to = "http://127.0.0.1:1/mail?key=1" }',
+    '{ domain = "*", to = "smtp://127.0.0.1:1", sender = "news@" }',
+)
+PEERS = 'cluster.peers = ["b=127.0.0.1:1", "c=127.0.0.1:2"]'
+
+
+def store_level(data_dir: Path, level: int, *, is_killed: bool = False) -> None:
+    """Leave a database at `level`. That of a killed node has the level only in SQLite's write-ahead log."""
+    (running := data_dir / "running").mkdir()
+    database = apsw.Connection(str(running / "queue.db"))
+    database.execute("CREATE TABLE meta (notes BLOB); INSERT INTO meta VALUES (x'')")
+    database.pragma("journal_mode", "wal")
+    notes = msgspec.msgpack.encode([NOTES, [], Members().pack(), [level, level]])
+    database.execute("UPDATE meta SET notes = ?", (notes,))
+    if not is_killed:
+        database.close()
+    shutil.copytree(running, data_dir / "spool")
+    database.close()
+
+
+def check(data_dir: Path, toml: str, capsys: pytest.CaptureFixture[str]) -> tuple[int, str]:
+    (file := data_dir / "node.toml").write_text(f'node.data_dir = "{data_dir}"\nadmin.listen = "127.0.0.1:1"\n{toml}')
+    before = {path: path.read_bytes() for path in data_dir.glob("spool/*")}
+    status = main(["config", "check", str(file)])
+    assert {path: path.read_bytes() for path in data_dir.glob("spool/*")} == before
+    return status, capsys.readouterr().err
+
+
+@pytest.mark.parametrize("route", LATER_ROUTES)
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize(("level", "expected"), [(7, Exit.CONFIG), (8, Exit.CONFIG), (9, Exit.OK)])
+def test_a_hold_of_1_refuses_routes_above_the_stored_level(tmp_path, capsys, route, is_killed, level, expected) -> None:
+    store_level(tmp_path, level, is_killed=is_killed)
+    (tmp_path / "hold-level").write_text("1\n")
+    status, said = check(tmp_path, f"delivery.routes = [{route}]", capsys)
+    assert (status, said.count("needs level 9")) == (expected, expected != Exit.OK)
+
+
+@pytest.mark.parametrize(
+    ("level", "hold", "warning"),
+    [
+        (None, "1", "hold-level keeps a new cluster at level 8"),
+        (8, None, "the cluster is at level 8"),
+        (8, "9", "the cluster is at level 8"),
+        (None, None, ""),
+        (9, None, ""),
+    ],
+)
+def test_a_route_that_is_too_early_but_stops_no_start_gets_a_warning(tmp_path, capsys, level, hold, warning) -> None:
+    if level:
+        store_level(tmp_path, level)
+    if hold:
+        (tmp_path / "hold-level").write_text(hold)
+    status, said = check(tmp_path, f"delivery.routes = [{LATER_ROUTES[0]}]", capsys)
+    assert (status, "needs level 9" in said, warning in said) == (Exit.OK, bool(warning), True)
+
+
+@pytest.mark.parametrize(
+    ("level", "toml", "warns"), [(1, PEERS, True), (7, PEERS, True), (8, PEERS, False), (7, "", False)]
+)
+def test_a_stopped_cluster_below_the_floor_is_told_to_stop_all_nodes(tmp_path, capsys, level, toml, warns) -> None:
+    store_level(tmp_path, level)
+    status, said = check(tmp_path, toml, capsys)
+    assert (status, f"the cluster is at level {level}" in said, "stop all nodes" in said) == (Exit.OK, warns, warns)
+
+
+def test_a_database_that_cannot_be_read_has_no_level(tmp_path, capsys) -> None:
+    (tmp_path / "spool").mkdir()
+    (tmp_path / "spool" / "queue.db").write_text("no database" * 100)
+    status, said = check(tmp_path, PEERS, capsys)
+    assert (status, "upgrade:" in said) == (Exit.OK, False)
