@@ -137,17 +137,27 @@ def rewritten(page: str) -> str:
 
 
 def routes_rewritten(page: str) -> str:
-    """Return the page of API routes with its tables regenerated from the OpenAPI description."""
+    """Return the page of API routes with its tables regenerated from the OpenAPI description.
+
+    A route whose description has several paragraphs gets a section of its own, below its table.
+    """
     api = json.loads(describe([*all_handlers(), MessageHandlers]))
     head = "| Request | Role | Fields | Meaning |\n|---|---|---|---|\n"
     tables = {tag: f"\n## {tag}\n\n{text}\n\n{head}" for tag, text in TAGS.items()}
+    sections = dict.fromkeys(TAGS, "")
     for path, operations in api["paths"].items():
         for method, operation in operations.items():
+            tag, request = operation["tags"][0], f"{method.upper()} {path}"
+            description = operation.get("description", "")
+            if "\n\n" in description:
+                sections[tag] += f"\n### {request}\n\n{description}\n"
+                anchor = re.sub(r"[^\w -]", "", request).lower().replace(" ", "-")
+                description = f"[Details](#{anchor})."
             fields = ", ".join(f"`{name}`" for name in _fields(operation, api["components"]["schemas"]))
-            meaning = " ".join(f"{operation['summary']} {operation.get('description', '')}".split())
+            meaning = " ".join(f"{operation['summary']} {description}".split())
             role = ", ".join([operation.get("x-role", "none"), *operation.get("x-also-roles", ())])
-            tables[operation["tags"][0]] += f"| `{method.upper()} {path}` | {role} | {fields} | {meaning} |\n"
-    return page.partition(MARK)[0] + MARK + "".join(tables.values())
+            tables[tag] += f"| `{request}` | {role} | {fields} | {meaning} |\n"
+    return page.partition(MARK)[0] + MARK + "".join(tables[tag] + sections[tag] for tag in TAGS)
 
 
 def _fields(operation: dict[str, Any], schemas: dict[str, Any]) -> Iterator[str]:
@@ -185,7 +195,7 @@ def main() -> int:
         (PAGE, rewritten),
         (ROUTES_PAGE, routes_rewritten),
         (LIMITS_PAGE, limits_rewritten),
-        (command_list.PAGE, command_list.rewritten),
+        (command_list.PAGE, lambda _: command_list.commands_page()),
         (command_list.POSTFIX_PAGE, command_list.postfix_rewritten),
     ):
         before = page.read_text("utf-8")

@@ -18,7 +18,7 @@ README: Final = "../README.md"
 PAGES: Final = (README, *sorted(page.name for page in ROOT.glob("docs/*.md")))
 
 TASK_PAGES: Final = (
-    *("troubleshooting.md", "api.md", "api-reference.md", "certificates.md", "commands.md", "routes.md"),
+    *("troubleshooting.md", "api.md", "api-routes.md", "certificates.md", "routes.md"),
     *("from-postfix.md", "rules.md", "tasks.md", "queue.md", "filters.md", "people.md", "page.md"),
 )
 """Pages that are typed on one cluster. In this order, no page leaves anything that hinders a later one."""

@@ -22,7 +22,20 @@ from smtpraft.admin.views import JsonObject
 TAGS: Final = {
     "probes": "Health checks for load balancers and supervisors. They need no credentials.",
     "look": "The state of this node and of the cluster.",
-    "queue": "The mail queue.",
+    "queue": (
+        "The mail queue. The record of changes notes each reading of a message's header or text.\n\n"
+        "A POST holds, releases, retries or deletes messages. Its body selects them: "
+        '`{"ids": ["…"]}`, `{"filter": {"sender": "…"}}` or `{"all": true}`. With `"dry_run": true`, the node only '
+        "counts the messages.\n\n"
+        'To change many messages in batches, send `"piece": true` along with `all` or `filter`. The node answers '
+        "within two seconds, with the fields `next` and `through`. Send the same request again, with two more fields: "
+        "`after`, set to the answer's `next`, and `through`, as the answer gave it. Repeat that until `next` is null."
+        "\n\n"
+        "To change exactly the messages that somebody has reviewed, first list them with a filter. Then send their "
+        "`ids`, and send that filter as `listed_with`. The node changes only the messages that still match the filter, "
+        "and the record of changes names the filter. A release with `listed_with` skips the same mail as a release "
+        "with `filter`. The role `helpdesk` may not send `listed_with`."
+    ),
     "cluster": "Membership and leadership.",
     "kv": "The replicated key-value map.",
     "people": "Users, aliases, bans and lists.",

@@ -185,10 +185,34 @@ class StatusPages(Handlers):
         tag="look",
     )
     async def get_events(self, request: web.Request, query: EventsQuery) -> web.StreamResponse:
-        """Stream server-sent events.
+        """Stream server-sent events, for watching a node.
 
-        The events `cluster` and `queue` carry an Event. `overview` carries an Overview, once a second. The stream ends
-        with `dropped` if the client reads too slowly, and with `closing` when the node stops.
+        The stream can omit events. A program that needs the result of every delivery reads `/v1/outcomes` instead.
+        `topics` takes these:
+
+        - `cluster` (default): changes of leader, roles, members, quorum, disks, leases and reachable peers, as seen by
+          this node.
+        - `queue`: what happens to this node's messages: `accepted`, `bounce`, `deferred`, `done`, `moved`, `held`,
+          `released`, `flushed`, `deleted`, `recipients-deleted`, `moved-away`.
+        - `overview`: the answer of `/v1/overview`, once a second and whenever the cluster changes.
+
+        An event of the first two topics is a JSON object with at least `id`, `time`, `topic`, `kind` and a readable
+        `text`.
+
+        The topic `queue` omits events in two cases. If more than 200 occur at one time, it omits the rest. If a
+        message leaves as soon as it has arrived, it omits that message's event `accepted`. An event of the kind `more`
+        counts the omitted events. If one command changes more than 1,000 of the node's messages, the stream has only
+        an event of the kind `resync`: list the queue again.
+
+        To get past events, send `after=ID` or the header `Last-Event-ID`. A node keeps its last 500 `cluster` events
+        in memory. Each node numbers its own events, and the ids keep increasing across restarts.
+
+        To poll without a stream, add `follow=0`. The node sends its stored events that are newer than the id in
+        `after`. If you named the topic `overview`, it adds one such event. Then it ends the response.
+
+        A reader that is more than 1,000 events behind gets the event `dropped`, and the stream ends. The field
+        `missed` counts the lost events. When the node stops, the stream ends with `closing`. A client that reads
+        nothing for 10 s is disconnected. A node serves up to 64 streams, and answers 503 to further ones.
         """
         topics = query.topics.split(",")
         after = _last_event_id(request) if query.after is UNSET else query.after

@@ -95,7 +95,28 @@ class ProbeHandlers(Handlers):
     async def get_ready(self, query: ReadyQuery) -> web.Response:
         """Check that this node would accept a message now.
 
-        If `exclude` names exactly `room` and `not-draining`, the node checks only `quorum`.
+        Use it for load balancers. The answer stays 200 during a normal election. An answer 503 names the checks that
+        fail. `verbose` adds the reasons, and `exclude=NAME` skips a check. If `exclude` names exactly `room` and
+        `not-draining`, the node checks only `quorum`.
+
+        Each check passes while the following is true of the node:
+
+        - `quorum`: It has had contact with a majority within the last 3 s. A leader counts only the nodes that can
+          write to their disks. If this check fails, `session`, `level`, `settings` and `document` are skipped.
+        - `session`: It has registered in the Raft log, so that it can submit mail.
+        - `progress`: It makes progress. The check fails if the node is stalled, or has had no lease for 3 s. It also
+          fails if entries wait and none has been committed for 7 s, or if one of the node's own entries has waited
+          that long. This check is listed only when it fails.
+        - `level`: It is not waiting for the cluster to reach the lowest level at which it accepts mail. A new or
+          restored cluster reaches that level as soon as it has a leader. Beside nodes that are two or more releases
+          older, the wait does not end.
+        - `settings`: It knows the other members' settings.
+        - `room`: It has free disk space.
+        - `document`: It uses the newest revision of the document, or has waited less than 5 s for that revision. This
+          check is listed only when it fails.
+        - `listening`: It listens for SMTP, in its main process or in at least one worker.
+        - `filters`: It has no broken filter that blocks mail.
+        - `not-draining`: It is not stopping.
         """
         excluded = set(query.exclude)
         if excluded == _MAJORITY_PROBE:
@@ -115,7 +136,10 @@ class ProbeHandlers(Handlers):
 
     @get("/healthz", AccessRole.NOBODY, answers={200: {**TEXT, JSON: HealthView}, 503: {**TEXT, JSON: ErrorView}})
     async def get_health(self, query: HealthQuery) -> web.Response | HealthView:
-        """Check the same as /readyz or, with quorum=1, that a majority responds now."""
+        """Check the same as /readyz or, with quorum=1, that a majority responds now.
+
+        `smtpraft health` uses the latter.
+        """
         if not query.quorum:
             return await self.get_ready(query)
         if self.draining():

@@ -1,6 +1,6 @@
 """Every parser of untrusted text, with its significant tokens.
 
-A new parser gets an entry here and a row in docs/all-limits.md.
+A new parser gets an entry here and, if ordinary use can meet its limit, a row in docs/all-limits.md.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ smtpraft() { if test "$1" = config; then command smtpraft "$@" --dry-run; else c
 """
 """The page's routes lead to servers that do not exist here, and later pages need the mail to flow."""
 BEFORE: Final = {
-    **dict.fromkeys(("api.md", "api-reference.md"), 'curl() { command curl --fail "$@"; }\n'),
+    **dict.fromkeys(("api.md", "api-routes.md"), 'curl() { command curl --fail "$@"; }\n'),
     "certificates.md": CERTIFICATE,
     "routes.md": CERTIFICATE + ONLY_TRY_CHANGES,
     "from-postfix.md": """mkdir -p /etc/postfix; echo 'smtp inet n - y - - smtpd' > /etc/postfix/master.cf

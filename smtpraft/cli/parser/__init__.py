@@ -4,10 +4,11 @@
     declaration    how a command is declared
     options        the options and value types that commands share
     helptext       `--help`
+    notes          what `smtpraft help COMMAND` says beyond `--help`
     mistakes       what to say about an unknown command or option
     postfix        Postfix's commands, and ours that do the same
 
-The manual page, the completions and the list in docs/commands.md are generated from these declarations. This package
+The manual page, the completions and docs/commands.md are generated from these declarations. This package
 imports only the standard library, so that commands start fast and the build can generate the manual page.
 """
 

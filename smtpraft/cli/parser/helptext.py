@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import shutil
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from smtpraft.cli.parser.notes import FINDING_THE_NODE, SOCKET_ONLY, Block, Heading, Table, notes_on
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.cli.reference.grammar import CONNECTION, CONNECTION_DETAILS, Option, Subcommand, connection_options, walk
 
@@ -70,8 +71,8 @@ def usage(command: Subcommand) -> str:
     return " ".join(["usage:", command.name, *command.synopsis])
 
 
-def command_help(command: Subcommand) -> str:
-    """Return the help of a command, or for the root that of the program."""
+def command_help(command: Subcommand, *, with_notes: bool = False) -> str:
+    """Return the help of a command, or for the root that of the program. `--help` only says where the notes are."""
     sections = [[usage(command)], _wrap(command.description)]
     if command.path:
         sections.append(_table("Actions", [(below.path[-1], below.help) for below in _usual(command).subcommands]))
@@ -82,6 +83,8 @@ def command_help(command: Subcommand) -> str:
     for group in dict.fromkeys(option.group for option in own):
         sections.append(_options(group, [option for option in own if option.group == group]))
     sections.append(["Examples:", *(f"  {example}" for example in command.examples)])
+    if notes := notes_on(command.path):
+        sections += _blocks(notes) if with_notes else [[f"More details: smtpraft help {' '.join(command.path)}"]]
     if not command.path:
         sections.append(_table("More help", _TOPICS))
     elif command.connects:
@@ -101,9 +104,8 @@ def all_help(root: Subcommand) -> str:
 def connection_help(root: Subcommand) -> str:
     """Return the text of `smtpraft help connection`."""
     example = "smtpraft status --endpoints mx1:8025,mx2:8025 --token-file admin-token"
-    return _join(
-        [_wrap(CONNECTION_DETAILS), _options(CONNECTION, connection_options(root)), ["Examples:", f"  {example}"]]
-    )
+    options = [_wrap(CONNECTION_DETAILS), _options(CONNECTION, connection_options(root))]
+    return _join([*options, *_blocks((*FINDING_THE_NODE, *SOCKET_ONLY)), ["Examples:", f"  {example}"]])
 
 
 def postfix_help(rows: Sequence[tuple[str, str]] = EQUIVALENTS) -> str:
@@ -140,8 +142,19 @@ def _tasks(root: Subcommand) -> list[list[str]]:
 
 
 def _options(title: str, options: Iterable[Option]) -> list[str]:
-    rows = [(f"{', '.join(option.names)} {option.value}".strip(), option.help) for option in options]
-    return _table(title.capitalize(), rows)
+    return _table(title.capitalize(), [(option.synopsis, option.help) for option in options])
+
+
+def _blocks(blocks: Iterable[Block]) -> Iterator[list[str]]:
+    for block in blocks:
+        match block:
+            case Heading(text):
+                yield [text.upper()]
+            case Table(head, rows):
+                title = f"{head[0]} / {head[1]}".replace("`", "")
+                yield _table(title, [(name.replace("`", ""), text) for name, text in rows.items()])
+            case _:
+                yield _wrap(block)
 
 
 def _table(title: str, rows: Sequence[tuple[str, str]]) -> list[str]:

@@ -37,6 +37,11 @@ class Option(NamedTuple):
     group: str
     required: bool
 
+    @property
+    def synopsis(self) -> str:
+        """The names with the argument, such as `-c, --config FILE`."""
+        return f"{', '.join(self.names)} {self.value}".strip()
+
 
 class Positional(NamedTuple):
     """A positional argument. If `many`, it may be repeated; if `optional`, it may be omitted."""

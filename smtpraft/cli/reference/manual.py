@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from smtpraft._version import __version__
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.helptext import HTML_MANUAL
+from smtpraft.cli.parser.notes import EXIT_STATUSES, FINDING_THE_NODE, SOCKET_ONLY, Block, Heading, Table, notes_on
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.cli.reference.grammar import (
     CONNECTION_DETAILS,
@@ -21,17 +22,6 @@ from smtpraft.cli.reference.grammar import (
 )
 from smtpraft.client.exits import Exit
 
-_STATUSES: Final = (
-    ("0", "success"),
-    ("1", "failure"),
-    ("64", "invalid command line"),
-    ("65", "invalid input"),
-    ("67", "no such message, key, node, user, alias or ban"),
-    ("69", "no node answers, or a port or a directory is in use"),
-    ("70", "the node had to stop; its log says why"),
-    ("75", "temporary failure: no majority, or a timeout; try again"),
-    ("78", "an operator must fix a setting, a secret or a data directory"),
-)
 _VARIABLES: Final = (
     ("SMTPRAFT_CONFIG", "the configuration, if --config is not given"),
     ("SMTPRAFT_SECTION__KEY", "one setting, instead of the one in the file"),
@@ -69,8 +59,10 @@ def page(parser: DeclaredParser) -> str:
         lines.append(f".SH COMMANDS: {task.upper()}")
         lines += [line for first in commands for command in walk(first) for line in _command(command)]
     lines += [".SH CONNECTION OPTIONS", _plain(CONNECTION_DETAILS), *_options(connection_options(root))]
-    for title, rows in (("INSTEAD OF POSTFIX", EQUIVALENTS), ("EXIT STATUS", _STATUSES), ("ENVIRONMENT", _VARIABLES)):
-        lines += [f".SH {title}", *(line for name, text in rows for line in (".TP", _bold(name), _plain(text)))]
+    lines += _blocks((*FINDING_THE_NODE, *SOCKET_ONLY))
+    lines += [".SH INSTEAD OF POSTFIX", *_rows(EQUIVALENTS)]
+    lines += [".SH EXIT STATUS", *_rows(EXIT_STATUSES.rows.items())]
+    lines += [".SH ENVIRONMENT", *_rows(_VARIABLES)]
     lines += [".SH SEE ALSO", _bold("smtpraft help manual"), "lists the pages of the manual."]
     lines += [".PP", "The Debian package has them as HTML:", ".br", _plain(HTML_MANUAL)]
     return "\n".join(lines) + "\n"
@@ -79,13 +71,29 @@ def page(parser: DeclaredParser) -> str:
 def _command(command: Subcommand) -> list[str]:
     lines = [".SS " + " ".join(command.path)]
     if command.is_group:
-        return [*lines, _plain(command.description)]
+        return [*lines, _plain(command.description), *_blocks(notes_on(command.path))]
     synopsis = [*command.synopsis, *(["[connection options]"] if command.connects else [])]
     lines += [" ".join([_bold(command.name), *map(_escape, synopsis)]), ".PP", _plain(command.description)]
     for word in command.positionals:
         lines += [".TP", f"\\fI{_escape(word.name)}\\fR", _plain(word.help)]
     examples = [_plain(line).replace("'", "\\(aq") for example in command.examples for line in example.splitlines()]
-    return [*lines, *_options(command.own_options), ".PP", "Examples:", ".RS", ".nf", *examples, ".fi", ".RE"]
+    lines += [*_options(command.own_options), ".PP", "Examples:", ".RS", ".nf", *examples, ".fi", ".RE"]
+    return [*lines, *_blocks(notes_on(command.path))]
+
+
+def _blocks(blocks: Iterable[Block]) -> Iterator[str]:
+    for block in blocks:
+        match block:
+            case Heading(text):
+                yield from (".PP", _bold(text))
+            case Table(head, rows):
+                yield from (".PP", _plain(f"{head[0]} / {head[1]}:"), *_rows(rows.items()))
+            case _:
+                yield from (".PP", _plain(block))
+
+
+def _rows(rows: Iterable[tuple[str, str]]) -> list[str]:
+    return [line for name, text in rows for line in (".TP", _bold(name.replace("`", "")), _plain(text))]
 
 
 def _options(options: Iterable[Option]) -> list[str]:

@@ -13,6 +13,7 @@ import pytest
 from smtpraft.cli import main
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.helptext import FURTHER, command_help
+from smtpraft.cli.parser.notes import NOTES
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.cli.reference.grammar import read, walk
 from smtpraft.cli.sendmail import options as sendmail_options
@@ -105,6 +106,17 @@ def test_help_leaves_the_further_commands_to_help_all(capsys: pytest.CaptureFixt
 def test_a_page_of_the_manual_is_a_topic_unless_a_command_has_its_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert typed("help files", capsys) == (0, typed("help manual files", capsys)[1], "")
     assert typed("help queue", capsys) == typed("queue --help", capsys)
+
+
+def test_the_short_help_only_points_to_the_notes(capsys: pytest.CaptureFixture[str]) -> None:
+    by_name = {" ".join(command.path): command for command in COMMANDS}
+    for name, notes in NOTES.items():
+        short, long = command_help(by_name[name]), command_help(by_name[name], with_notes=True)
+        assert f"More details: smtpraft help {name}\n" in short
+        assert max(map(len, long.splitlines())) <= 80, name
+        for paragraph in (block for block in notes if isinstance(block, str)):
+            assert (paragraph in " ".join(short.split()), paragraph in " ".join(long.split())) == (False, True)
+    assert typed("help status", capsys) == (0, command_help(by_name["status"], with_notes=True), "")
 
 
 def test_a_command_that_is_declared_alone_is_the_same() -> None:
@@ -211,12 +223,13 @@ def test_a_correct_command_line_loads_no_help() -> None:
         [sys.executable, "-c", f"{script}; print(*sys.modules)"], capture_output=True, text=True, timeout=60, check=True
     )
     assert not {"difflib", "smtpraft.cli.parser.helptext", "smtpraft.cli.sendmail.options"} & set(ended.stdout.split())
+    assert "smtpraft.cli.parser.notes" not in ended.stdout.split()
 
 
 def test_the_page_of_commands_is_up_to_date() -> None:
     command_list = pytest.importorskip("release.command_list", reason="not in a tree of the source")
     page = command_list.PAGE.read_text("utf-8")
-    assert command_list.rewritten(page) == page, "run `make docs`"
-    assert all(f"| `{command.path[0]}`" in page for command in ROOT.subcommands)
+    assert command_list.commands_page() == page, "run `make docs`"
+    assert all(f"# {' '.join(command.path)}\n" in page for command in COMMANDS if command.path)
     page = command_list.POSTFIX_PAGE.read_text("utf-8")
     assert command_list.postfix_rewritten(page) == page, "run `make docs`"
