@@ -224,7 +224,7 @@ listen = "127.0.0.1:{node.admin_port}"
             raise NodeFailed("no node answers\n" + "\n".join(node.log_tail() for node in self.nodes))
         queue = max(statuses, key=lambda status: int(str(status["applied_index"])))["queue"]
         assert isinstance(queue, dict)
-        return sum(queue.values())
+        return sum(count for count in queue.values() if isinstance(count, int))
 
     async def stop(self) -> dict[str, int]:
         """Send SIGTERM to all nodes at once; return their exit statuses (-9 for a node that did not exit in time)."""
