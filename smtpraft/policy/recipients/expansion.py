@@ -92,10 +92,12 @@ def expanded(
     """
     reached: dict[str, str] = {}
     seen = {name}
+    domain_targets: dict[str, str] = {}  # making a `functools.cache` takes as long as a usual expansion
 
-    @cache
     def target_of(domain: str) -> str:
-        return target_domain(domain, is_alias, targets_of, serves)
+        if domain not in domain_targets:
+            domain_targets[domain] = target_domain(domain, is_alias, targets_of, serves)
+        return domain_targets[domain]
 
     def follow(alias: str, depth: int) -> None:
         if depth > DEPTH_MAX:
