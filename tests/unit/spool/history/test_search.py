@@ -13,7 +13,7 @@ import pytest
 from smtpraft.admin.tracing.search import _encode
 from smtpraft.admin.tracing.steps import story_steps
 from smtpraft.spool import commands, selection
-from smtpraft.spool.history import accepted, scanning, story
+from smtpraft.spool.history import accepted, keeper, scanning, search, story
 from smtpraft.spool.history.search import FoundMessage
 from smtpraft.spool.selection import MailQuery, address_key
 from smtpraft.spool.types import (
@@ -447,3 +447,20 @@ async def test_an_answer_has_wall_clock_times(cluster: Cluster) -> None:
     times = [page["since"], *(each["time"] for result in page["results"] for each in (result, *result["steps"]))]
     assert len(times) == 7
     assert all(abs(time - 7200 - cluster.journal.stamp / 1000) <= 5 for time in times)
+
+
+async def test_delivered_mail_behind_a_backlog_is_found_in_few_rounds(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delivered = [cluster.accept("bob@example.net") for _ in range(5)]
+    for message in delivered:
+        cluster.report(message, "delivered")
+    for _ in range(400):
+        cluster.propose("bob@example.net")
+    cluster.apply()
+    limits, find = [], accepted.find_accepted
+    monkeypatch.setattr(search, "SEARCH_S", 3600)
+    monkeypatch.setattr(keeper, "find_accepted", lambda archive, scan: limits.append(scan.limit) or find(archive, scan))
+    assert await cluster.b.find(limit=2, state="delivered") == delivered[::-1]
+    assert len(limits) < 30
+    assert max(limits) == search.RESULTS_MAX
