@@ -538,6 +538,20 @@ async def test_a_body_is_read_from_its_copy_once_the_log_forgot_it(
     assert await client.body(short) == [b"short"]
 
 
+async def test_a_part_for_the_cache_is_not_in_the_heap_of_the_thread_that_read_it(
+    client: SpoolClient, node: Single, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    message = await client.accept(ENVELOPE, [b"short"], deadline_s=5)
+    [part] = bench.machine.reader.get(number_of(message)).parts
+    bench.machine.before_compaction(1)
+    node.first_index = 2
+    read = bench.machine.reader.bodies([part])
+    monkeypatch.setattr(bench.machine.reader, "bodies", lambda _: read)
+    content = await client.body_part(message, part)
+    assert content == b"short"
+    assert content is not read[part.number]
+
+
 async def test_a_body_waits_for_the_snapshot_that_has_replaced_the_log(
     client: SpoolClient, node: Single, bench: AppliedSpool
 ) -> None:
