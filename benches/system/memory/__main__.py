@@ -73,15 +73,15 @@ def steady_verdict(figures: Figures) -> Verdict:
 
 
 def texts_verdict(count: int, figures: Figures) -> Verdict:
-    """Judge the sum of two peaks, and whether the kernel had to refuse memory between the samples."""
+    """Judge the highest sample, and whether the kernel had to refuse memory between the samples."""
     found = {name: values[0] for name, values in figures.values.items()}
-    peak_mb = found["machine_mb"] + found["sockets_mb"]
+    peak_mb = found["charged_mb"]
     faults = [f"{found[name]:.0f} {name}" for name in ("kills", "overruns", "restarts") if found[name]]
     if found["arrived_percent"] < 100:
         faults.append(f"only {found['arrived_percent']:.1f} % arrived")
     return Verdict(
         f"`texts`: {count:,} messages of 2 MB for slow servers, with {TEXTS_WORKERS} workers",
-        ", ".join([f"{peak_mb:.0f} MB, of which {found['sockets_mb']:.0f} are in sockets", *faults]),
+        ", ".join([f"{peak_mb:.0f} MB, with up to {found['sockets_mb']:.0f} in sockets", *faults]),
         f"within {TEXTS.memory_mb} MB",
         peak_mb <= TEXTS.memory_mb and not faults,
     )

@@ -46,6 +46,7 @@ class Machines:
         self._limit_mb = 0
         self._restarts = 0
         self._overruns = 0
+        self._charged_mb = 0.0
 
     def limit(self, parent: Path, memory_mb: int) -> None:
         """Give each node, before it starts, `memory_mb` for its processes, page cache and sockets, and no swap."""
@@ -64,6 +65,8 @@ class Machines:
         """Update the peaks and the limits."""
         for group in self._groups:
             self._take_off_sockets(group)
+            charged_bytes = _field(group / "memory.stat", "rss") + _sockets_bytes(group)
+            self._charged_mb = max(self._charged_mb, charged_bytes / (1 << 20))
         for roots in self._system.machines():
             self.main_mb = max(self.main_mb, _status_mb(roots[0], "VmHWM"))
             anonymous_mb = sum(_status_mb(pid, "RssAnon") for root in roots for pid in process_tree(root))
@@ -71,7 +74,7 @@ class Machines:
 
     def _take_off_sockets(self, group: Path) -> None:
         """Count an overrun if the kernel refuses the new limit, because it cannot free enough of the group's memory."""
-        left_bytes = (self._limit_mb << 20) - int((group / "memory.kmem.tcp.usage_in_bytes").read_text())
+        left_bytes = (self._limit_mb << 20) - _sockets_bytes(group)
         try:
             (group / "memory.limit_in_bytes").write_text(str(max(0, left_bytes)))
         except OSError as error:
@@ -90,17 +93,26 @@ class Machines:
                 node.start(self._system.environ)
 
     def figures(self) -> Measured:
-        """Return the peaks. `kills` counts the processes that the kernel killed for lack of memory."""
+        """Return the peaks. `kills` counts the processes that the kernel killed for lack of memory.
+
+        `charged_mb` is a node's anonymous memory and socket buffers. Unlike `machine_mb`, it counts a page once if
+        forked processes share it.
+        """
         found = {"machine_mb": self.machine_mb}
         if isinstance(self._system, Nodes):
             found |= {"main_mb": self.main_mb, "restarts": self._restarts}
         if self._groups:
             found["limit_mb"] = self._limit_mb
             found["kills"] = sum(_field(group / "memory.oom_control", "oom_kill") for group in self._groups)
+            found["charged_mb"] = self._charged_mb
             found["overruns"] = self._overruns
             peaks = [(group / "memory.kmem.tcp.max_usage_in_bytes").read_text() for group in self._groups]
             found["sockets_mb"] = max(map(int, peaks)) / (1 << 20)
         return found
+
+
+def _sockets_bytes(group: Path) -> int:
+    return int((group / "memory.kmem.tcp.usage_in_bytes").read_text())
 
 
 def _status_mb(pid: int, name: str) -> float:

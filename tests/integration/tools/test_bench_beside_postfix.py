@@ -17,9 +17,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(400)]
 
 
 def trial(module: str, *options: str) -> str:
+    return output_of(module, "--quick", "--rounds=1", *options)
+
+
+def output_of(module: str, *options: str) -> str:
     if reason := why_not():
         missing(reason)
-    command = [sys.executable, "-m", module, "--quick", "--rounds=1", *options]
+    command = [sys.executable, "-m", module, *options]
     done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -62,3 +66,7 @@ def test_all_mail_that_is_posted_arrives_signed() -> None:
 def test_a_large_message_reaches_the_slow_program() -> None:
     tables = trial("benches.system.mixed", "--loads=program", "--scale=0.03", "--systems=smtpraft,postfix")
     assert re.search(r"^program +smtpraft +[\d.]+ s ", tables, re.MULTILINE)
+
+
+def test_the_memory_benchmark_accounts_for_its_mix_of_mail() -> None:
+    assert "`steady`: 100 messages" in output_of("benches.system.memory", "--only=steady", "--messages=100")

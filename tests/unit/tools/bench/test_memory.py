@@ -7,7 +7,7 @@ import pytest
 from benches.system.memory.__main__ import steady_verdict, texts_verdict
 from smtpraft.tools.bench.figures import Figures
 
-TEXTS = {"machine_mb": 400, "sockets_mb": 100, "kills": 0, "overruns": 0, "restarts": 0, "arrived_percent": 100}
+TEXTS = {"charged_mb": 512, "sockets_mb": 100, "kills": 0, "overruns": 0, "restarts": 0, "arrived_percent": 100}
 
 
 @pytest.mark.parametrize(("last_mb", "is_met"), [(204.9, True), (205.0, False)])
@@ -18,7 +18,7 @@ def test_the_node_that_grows_most_in_the_second_half_counts(last_mb: float, is_m
 
 
 @pytest.mark.parametrize(
-    "change", [{}, {"sockets_mb": 113}, {"kills": 1}, {"overruns": 1}, {"restarts": 1}, {"arrived_percent": 99.9}]
+    "change", [{}, {"charged_mb": 513}, {"kills": 1}, {"overruns": 1}, {"restarts": 1}, {"arrived_percent": 99.9}]
 )
 def test_the_texts_must_all_arrive_within_the_limit_and_without_a_kill(change: dict[str, float]) -> None:
     figures = Figures(values={name: [value] for name, value in (TEXTS | change).items()})
