@@ -63,7 +63,7 @@ def main() -> int:
 
 def steady_verdict(figures: Figures) -> Verdict:
     """Judge the node that has grown most, with its children, from the middle of the run to its end."""
-    growth_mb = max(samples[-1] - samples[steady.STEPS // 2] for samples in _of_nodes(figures, "all_mb"))
+    growth_mb = max(figures.values["growth_mb"])
     return Verdict(
         f"`steady`: {figures.values['messages'][-1]:,.0f} messages, with copies, HTTP and bounces",
         f"the second half adds {growth_mb:.1f} MB to a node",
@@ -110,7 +110,7 @@ def _of_nodes(figures: Figures, quantity: str) -> list[list[float]]:
 
 
 def _samples(figures: Figures) -> str:
-    columns = {"main_mb": "main process (MB)", "all_mb": "with its children (MB)", "disk_mb": "on disk (MB)"}
+    columns = {"main_mb": "main process (MB)", "children_mb": "its children (MB)", "disk_mb": "on disk (MB)"}
     rows = []
     for step, count in enumerate(figures.values["messages"]):
         cells = [" / ".join(f"{samples[step]:.0f}" for samples in _of_nodes(figures, name)) for name in columns]

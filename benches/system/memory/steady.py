@@ -1,6 +1,7 @@
 """Sends a steady mix of mail through three nodes, and samples their memory. It is the first process of new namespaces.
 
-The nodes are set up as `smtpraft init --domain` does. Its figures are `NODE.QUANTITY`, with a value for each sample.
+The nodes are set up as `smtpraft init --domain` does. Its figures are `NODE.QUANTITY`, with a value for each sample;
+`growth_mb` has a value for each node.
 """
 
 from __future__ import annotations
@@ -9,20 +10,21 @@ import argparse
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
 import uvloop
 
 from benches.system.builds import THIS_BUILD
+from benches.system.mixed.machines import status_mb
 from benches.system.realmail import network
 from benches.system.realmail.clients import Clients
 from benches.system.realmail.receiver import Receiver
 from benches.system.realmail.rounds import run_inside
 from benches.system.realmail.systems import Nodes, as_init, with_program
 from benches.system.realmail.workloads import Filters, Letter, MailPath, Workload, letters
-from smtpraft.tools.bench.processes import disk_mib, memory_mib, process_tree
+from smtpraft.tools.bench.processes import disk_mib, process_tree
 from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
 
 STEPS: Final = 10
@@ -55,7 +57,7 @@ def _run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
         takes_http=True,
     )
     nodes.begin()
-    _sample(plan, nodes, 0)
+    samples = [_sample(plan, nodes, 0)]
     sent_count = copies_count = 0
     for _ in range(STEPS):
         mail: dict[Workload, Sequence[Letter]] = {}
@@ -66,7 +68,8 @@ def _run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
         uvloop.run(_send(nodes, mail))
         _account(nodes, receiver, mail)
         copies_count += len(mail[_INBOUND]) + len(mail[_BOUNCED])  # those of the mail store
-        _sample(plan, nodes, sent_count)
+        samples.append(_sample(plan, nodes, sent_count))
+    plan.figures.values["growth_mb"] = list(map(growth_mb, samples[STEPS // 2], samples[-1]))
     nodes.check_copies(copies_count)
     nodes.end()
 
@@ -113,15 +116,24 @@ def _account(nodes: Nodes, receiver: Receiver, mail: dict[Workload, Sequence[Let
         raise BenchFailed(f"{missing.total()} of {expected.total()} deliveries are missing")
 
 
-def _sample(plan: BenchPlan, nodes: Nodes, sent_count: int) -> None:
+def _sample(plan: BenchPlan, nodes: Nodes, sent_count: int) -> list[dict[int, float]]:
+    """Record a sample. Return the anonymous memory of each node's processes, by pid."""
     add = plan.figures.add
     add("messages", sent_count)
+    found = []
     for node, [pid] in zip(nodes.nodes, nodes.machines(), strict=True):
-        add(f"{node.id}.main_mb", memory_mib(pid)[1])
-        add(f"{node.id}.all_mb", sum(memory_mib(each)[1] for each in process_tree(pid)))
+        processes = {each: status_mb(each, "RssAnon") for each in process_tree(pid)}
+        found.append(processes)
+        add(f"{node.id}.main_mb", processes[pid])
+        add(f"{node.id}.children_mb", sum(processes.values()) - processes[pid])
         add(f"{node.id}.disk_mb", disk_mib(node.directory / "data"))
-    last = (plan.figures.values[f"{node.id}.all_mb"][-1] for node in nodes.nodes)
-    plan.progress(f"{sent_count} messages: {' / '.join(f'{size:.1f}' for size in last)} MB")
+    plan.progress(f"{sent_count} messages: {' / '.join(f'{sum(each.values()):.1f}' for each in found)} MB")
+    return found
+
+
+def growth_mb(before: Mapping[int, float], after: Mapping[int, float]) -> float:
+    """Return the growth of the processes that are in both samples. The sandbox's few children come and go."""
+    return sum(after[pid] - before[pid] for pid in before.keys() & after.keys())
 
 
 def main() -> int:

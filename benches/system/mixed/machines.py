@@ -68,8 +68,8 @@ class Machines:
             charged_bytes = _field(group / "memory.stat", "rss") + _sockets_bytes(group)
             self._charged_mb = max(self._charged_mb, charged_bytes / (1 << 20))
         for roots in self._system.machines():
-            self.main_mb = max(self.main_mb, _status_mb(roots[0], "VmHWM"))
-            anonymous_mb = sum(_status_mb(pid, "RssAnon") for root in roots for pid in process_tree(root))
+            self.main_mb = max(self.main_mb, status_mb(roots[0], "VmHWM"))
+            anonymous_mb = sum(status_mb(pid, "RssAnon") for root in roots for pid in process_tree(root))
             self.machine_mb = max(self.machine_mb, anonymous_mb)
 
     def _take_off_sockets(self, group: Path) -> None:
@@ -115,7 +115,8 @@ def _sockets_bytes(group: Path) -> int:
     return int((group / "memory.kmem.tcp.usage_in_bytes").read_text())
 
 
-def _status_mb(pid: int, name: str) -> float:
+def status_mb(pid: int, name: str) -> float:
+    """Return a size from a process's status; 0 if it has ended."""
     try:
         return _field(Path(f"/proc/{pid}/status"), f"{name}:") / 1024
     except (FileNotFoundError, ProcessLookupError):

@@ -5,16 +5,20 @@ from __future__ import annotations
 import pytest
 
 from benches.system.memory.__main__ import steady_verdict, texts_verdict
+from benches.system.memory.steady import growth_mb
 from smtpraft.tools.bench.figures import Figures
 
 TEXTS = {"charged_mb": 512, "sockets_mb": 100, "kills": 0, "overruns": 0, "restarts": 0, "arrived_percent": 100}
 
 
-@pytest.mark.parametrize(("last_mb", "is_met"), [(204.9, True), (205.0, False)])
-def test_the_node_that_grows_most_in_the_second_half_counts(last_mb: float, is_met: bool) -> None:
-    level = [80.0, 100.0, 150.0, 180.0, 190.0, *[200.0] * 6]
-    values = {"messages": list(range(0, 1100, 100)), "node-1.all_mb": level, "node-2.all_mb": [*level[:-1], last_mb]}
-    assert steady_verdict(Figures(values=values)).is_met == is_met
+@pytest.mark.parametrize(("most_mb", "is_met"), [(4.9, True), (5.0, False)])
+def test_the_node_that_grows_most_counts(most_mb: float, is_met: bool) -> None:
+    figures = Figures(values={"messages": [0, 100], "growth_mb": [-1.0, most_mb, 0.0]})
+    assert steady_verdict(figures).is_met == is_met
+
+
+def test_a_child_counts_only_if_it_is_in_both_samples() -> None:
+    assert growth_mb({1: 140.0, 2: 50.0, 3: 40.0}, {1: 141.0, 2: 52.0, 4: 48.0}) == 3.0
 
 
 @pytest.mark.parametrize(
