@@ -17,6 +17,7 @@ from smtpraft.config import LimitSettings
 from smtpraft.delivery.addresses import canonical_domain
 
 UNLIMITED: Final = 1 << 30
+CONNECTIONS_USUAL: Final = 8  # of a node to one destination, if nothing is set: see `schedule.connection_limits`
 
 
 class Pace:

@@ -377,6 +377,8 @@ class _RawDocument(_RawSettings):
             self._reject(name, too_early("suppression", Feature.SUPPRESSION), where)
         else:
             super()._set(name, given, where)
+            if self._level < Feature.AUTOMATIC_CONNECTIONS and self.tree["delivery"].get("connections_per_route") == 0:
+                self._reject(name, too_early("0", Feature.AUTOMATIC_CONNECTIONS) + ", or remove the setting", where)
             if self._level < Feature.TIME_UNITS and name not in self._wrong and (unit := later_time_unit(name, given)):
                 self._reject(
                     name,

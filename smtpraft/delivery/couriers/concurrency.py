@@ -1,11 +1,12 @@
-"""Decides when a domain gets more connections: only for mail that has waited while a session was open.
+"""Decides when a relay or a domain gets more connections: only for mail that has waited while a session was open.
 
 A new connection costs five or six round trips and a TLS handshake, and an open connection sends a message in one or two
 round trips. If every waiting message got its own connection, a backlog would cause handshakes, and the handshakes would
 cause more backlog.
 
-This applies only to `mx:` routes. Other routes have few destinations, so their connections stay open and are set up
-only once.
+A backlog at a quick server means that this node is the bottleneck. More connections would only cost it more CPU, so
+they are for slow servers alone. Their number at most doubles in `WAIT_S`, so a server can object before it has many.
+The numbers are in `ConnectionLimits`; `DestinationQueue.session_failed` steps back.
 """
 
 from __future__ import annotations
@@ -17,13 +18,15 @@ from typing import Final
 from smtpraft.delivery.schedule.destination import DestinationQueue
 
 WAIT_S: Final = 0.25  # about what it takes to open a session across a continent
+SLOW_S: Final = 0.02  # for each message on a connection; a busy node alone takes less
 
 
 class ConnectionGrowth:
-    """Finds the jobs that have waited `WAIT_S`, with one timer for each domain that has a backlog.
+    """Finds the jobs that have waited `WAIT_S`, with one timer for each destination that has a backlog.
 
     The timer notes how many jobs are due. Those that have not been taken when it fires are overdue. A job that becomes
-    due in between counts for the next timer, so it waits up to twice as long.
+    due in between counts for the next timer, so it waits up to twice as long. At a slow server, the jobs that the open
+    connections will not send before the next timer are overdue too.
     """
 
     def __init__(self, kick: Callable[[DestinationQueue], None]) -> None:
@@ -33,14 +36,19 @@ class ConnectionGrowth:
 
     def couriers_wanted(self, queue: DestinationQueue, due: int) -> int:
         """Return how many couriers to start for `due` jobs that no idle courier takes."""
-        if not queue.destination.mx or not queue.connections or queue.couriers.running <= queue.couriers.fallbacks:
+        limits, couriers, ready = queue.limits, queue.couriers, queue.ready
+        if limits.at_once == limits.most or not queue.connections:
             return due
-        ready = queue.ready
-        overdue = min(due, max(0, queue.couriers.overdue_mark - ready.popped))
-        if overdue < due and queue not in self._timers:
+        # A fallback or a large message may take minutes, so no job waits for those couriers.
+        soon_free = couriers.running - couriers.fallbacks - queue.large.attempts
+        room = max(limits.usual, couriers.slow_server_max) - couriers.running
+        for_overdue = min(room, couriers.overdue_mark - ready.popped)
+        wanted = min(due, max(0, limits.at_once - soon_free, for_overdue))
+        if wanted < due and queue not in self._timers:
             mark = ready.popped + len(ready)
-            self._timers[queue] = asyncio.get_running_loop().call_later(WAIT_S, self._on_timer, queue, mark)
-        return overdue
+            loop = asyncio.get_running_loop()
+            self._timers[queue] = loop.call_later(WAIT_S, self._on_timer, queue, mark, queue.transactions)
+        return wanted
 
     def close(self) -> None:
         """Cancel the timers."""
@@ -48,7 +56,12 @@ class ConnectionGrowth:
             timer.cancel()
         self._timers.clear()
 
-    def _on_timer(self, queue: DestinationQueue, mark: int) -> None:
+    def _on_timer(self, queue: DestinationQueue, mark: int, transactions_before: int) -> None:
         del self._timers[queue]
-        queue.couriers.overdue_mark = mark
+        couriers, ready = queue.couriers, queue.ready
+        sent_count = queue.transactions - transactions_before
+        # An idle courier beside a backlog waits for this node, for example until its results are committed.
+        is_slow = not couriers.idle and sent_count * SLOW_S < queue.connections * WAIT_S
+        couriers.slow_server_max = 2 * queue.connections if is_slow else 0
+        couriers.overdue_mark = max(mark, ready.popped + len(ready) - sent_count) if is_slow else mark
         self._kick(queue)

@@ -14,6 +14,8 @@ class Couriers:
         """The number of couriers that have left a working server, to offer one message to another server."""
         self.overdue_mark = 0
         """Until the destination's `ready.popped` reaches this, its due jobs are overdue, and get new connections."""
+        self.slow_server_max = 0
+        """How many may run for overdue jobs, if the server was slow while jobs last waited; otherwise 0."""
         self.idle: list[Callable[[], None]] = []
         """One callback per idle courier with an open connection; calling it wakes the courier."""
         self.blocked: Callable[[], None] | None = None

@@ -70,7 +70,7 @@ class Job:
 
     __slots__ = (
         *("due_ms", "epoch", "is_interrupted", "item", "ordinals", "outcome", "probes", "queue", "recipients"),
-        *("reported", "state", "stream"),
+        *("reported", "state", "stream", "was_crowded_out"),
     )
 
     def __init__(self, item: Item, queue: DestinationQueue, ordinals: tuple[int, ...]) -> None:
@@ -84,6 +84,8 @@ class Job:
         self.epoch = 0
         self.probes = 0
         """How many sessions have broken while the job was the probe of its destination."""
+        self.was_crowded_out = False
+        """True if the job was put back because a server had too many sessions, and has had no other answer since."""
         self.is_interrupted = False
         """True if an operator has deleted a recipient of the running attempt. The others need a new attempt."""
         self.recipients: tuple[Recipient, ...] = ()

@@ -18,6 +18,7 @@ from smtpraft.delivery.smtp.connection import Server
 from smtpraft.spool.types import Recipient
 
 SERVERS_MAX: Final = 2  # per attempt, unless sessions break; as Postfix: smtp_mx_session_limit
+TOO_MANY_SESSIONS: Final = 432  # Microsoft 365 accepts the connection, and says this to its messages
 
 
 class ServerFailure(NamedTuple):
@@ -49,6 +50,8 @@ class ServerFallback:
         """The first failure that a new session did not cure."""
         self.served = False
         """True if a transaction has ended normally."""
+        self.has_reused = False
+        """True if a transaction ran on a connection that had carried a message before."""
         self.taken_at: set[Server] = set()
         """The servers that have taken the message for a recipient."""
         self.unanswered: RecipientResult | None = None
@@ -74,6 +77,7 @@ class ServerFallback:
         """
         if not self.asked:
             self._preferred = preferred
+        self.has_reused |= is_reused
         batch, rest = self.pending[: len(answers)], self.pending[len(answers) :]
         self.pending.clear()
         unanswered = self.unanswered = next((a for a in answers if a.command == END_OF_DATA and not a.code), None)
@@ -148,6 +152,17 @@ class ServerFallback:
             return False
         return self.has_broken or len(self.asked) + 1 < SERVERS_MAX
 
+    @property
+    def session_too_many(self) -> RecipientResult | None:
+        """The answer by which the first server may have said that it has too many sessions of ours, if any."""
+        answers = (answer for _, answer in self.postponed if not self.asked and self.unanswered is None)
+        return next(filter(_may_mean_too_many, answers), None)
+
+    def withdraw(self) -> None:
+        """Make the postponed recipients pending again, as if they had not been offered."""
+        self.pending += [recipient for recipient, _ in self.postponed]
+        self.postponed.clear()
+
     def skip(self, server: Server, answer: RecipientResult) -> None:
         """Postpone all recipients without asking `server`, which gave `answer` in the previous attempt."""
         for recipient in self.pending:
@@ -169,6 +184,10 @@ class ServerFallback:
         if self.asked:
             self.answered += [(recipient, self._earlier[recipient.ordinal]) for recipient in self.pending]
             self.pending.clear()
+
+
+def _may_mean_too_many(answer: RecipientResult) -> bool:
+    return answer.code == TOO_MANY_SESSIONS or (answer.code == 421 and answer.command == MAIL)
 
 
 def _breakdown(answers: Sequence[RecipientResult], *, is_usable: bool) -> RecipientResult | None:

@@ -158,4 +158,4 @@ async def test_a_server_that_says_432_gets_fewer_connections(rig: DeliveryRig) -
         for _ in range(100):
             rig.queue.accept([A])
         await rig.queue.wait_empty()
-        assert sum(outcome.results[0].state is RecipientState.DEFERRED for outcome in rig.queue.outcomes) <= 16
+        assert not any(outcome.results[0].state is RecipientState.DEFERRED for outcome in rig.queue.outcomes)

@@ -91,7 +91,7 @@ async def site(rig, monkeypatch):
         domains = delivery._queues._domains
         open_session = domains._internet.open_session  # a worker's, if there is one
         internet = lead_by_dns(delivery, store, Zone())
-        domains._internet = replace(internet, sites=Sites(lambda: 3), open_session=open_session)
+        domains._internet = replace(internet, sites=Sites(), open_session=open_session)
         sent = Counter()
 
         def send(login, domains, size_bytes=SMALL, end=b"", *, sender="sender", client=STRANGER):
@@ -339,7 +339,8 @@ async def test_thousands_of_large_jobs_are_set_aside_once_and_none_is_forgotten(
     monkeypatch.setattr(smtp_courier, "LARGE_BYTES", 10)
     monkeypatch.setattr(simple, "SMALL_BYTES", 10)
     count = 1500 if event in ("nothing", "rerouted", "stop") else 100
-    async with Sink(delay_s={"dot": 1.0}) as first, Sink() as second, rig.deliver(("*", first.url)) as delivery:
+    first, second = Sink(delay_s={"dot": 1.0}), Sink()
+    async with first, second, rig.deliver(("*", first.url), connections_per_route=8) as delivery:
         set_aside, calls = delivery.set_aside, []
         delivery.set_aside = lambda job: (calls.append(job), set_aside(job))
         infos = [rig.queue.accept([f"u{number}@example.org"]) for number in range(count)]

@@ -23,7 +23,7 @@ from smtpraft.delivery.reachability.probes import PROBE, Finding, ProbeRequest
 from smtpraft.delivery.reachability.reassignment import CUT_S, DOMAIN_ROUND_S, REST_S, WATCHED_S
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.connection import Server
-from smtpraft.delivery.smtp.sites import Sites
+from smtpraft.delivery.smtp.sites import SiteLimit, Sites
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from smtpraft.spool.types import MessageInfo, RecipientState
@@ -244,7 +244,7 @@ async def test_a_busy_site_is_no_lost_way_and_its_only_slot_is_not_kept_for_ende
         lead_domains(three, sink)
         domains = three.nodes[ME]._queues._domains
         slow = lead_by_dns(three.nodes[ME], sink, Late())
-        domains._internet = replace(slow, open_session=open_slowly, sites=Sites(lambda: 1, first=1, most=1))
+        domains._internet = replace(slow, open_session=open_slowly, sites=Sites(SiteLimit(1, 1)))
         for number in range(100):
             three.first.accept([f"u@d{number}.example"])
         await sink.wait_received(100, 90)
@@ -255,7 +255,7 @@ async def test_a_busy_site_is_no_lost_way_and_its_only_slot_is_not_kept_for_ende
 async def test_probes_at_a_busy_site_neither_wait_behind_the_mail_nor_take_its_slot(three: Three) -> None:
     three.greeting_s[ME] = 0.05
     async with Sink() as sink, three.deliver(("*", "mx:")):
-        lead_domains(three, sink, sites=Sites(lambda: 1, first=1, most=1))
+        lead_domains(three, sink, sites=Sites(SiteLimit(1, 1)))
         for number in range(100):
             three.first.accept([f"u@d{number}.example"])
         await sink.wait_received(5)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.delivery.smtp.sites import Site
+from smtpraft.delivery.smtp.sites import SiteLimit
 from tests.integration.delivery.failing_sandbox import Scripted
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.rig.parts.fake_queue import CONTENT, ME, OTHER
@@ -22,7 +22,7 @@ async def test_a_domain_keeps_its_turn_while_its_next_message_has_a_trial_run(ri
     rig.sandbox = SlowerThanADelivery()
     addresses = [f"{name}@{domain}.net" for domain in ("one", "two", "three") for name in ("new", "taken-over")]
     async with Sink(extensions=extensions) as sink, rig.deliver(("*", "mx:"), idle_timeout_s=3600) as delivery:
-        lead_by_dns(delivery, sink, TwoHosts()).sites._make = lambda: Site(lambda: 1, first=1, most=1)
+        lead_by_dns(delivery, sink, TwoHosts()).sites._limit = SiteLimit(1, 1)
         rig.queue.commit([[address] for address in addresses[::2]])
         for address in addresses[1::2]:
             rig.queue.move(rig.queue.accept([address], CONTENT + b"poison\r\n" * is_poison, owner=OTHER), ME)

@@ -16,10 +16,10 @@ from typing import Final
 
 from smtpraft.delivery.couriers.local import MAILDIR_THREADS
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
+from smtpraft.delivery.schedule.connection_limits import RELAY
 from smtpraft.tools.demo.book import ID_FIELD, AttemptLog, AttemptOutcome
 
-CONNECTIONS_PER_ROUTE: Final = 8  # the default of delivery.connections_per_route
-REPEATS_PER_KILL_MAX: Final = UNREPORTED_MAX + max(CONNECTIONS_PER_ROUTE, MAILDIR_THREADS)
+REPEATS_PER_KILL_MAX: Final = UNREPORTED_MAX + max(RELAY.most, MAILDIR_THREADS)
 """Delivered and not yet recorded (docs/design.md, promise 4): the bound of the outbox, and what is under way."""
 
 _MAY_REPEAT: Final = re.compile(

@@ -11,6 +11,7 @@ from smtpraft.config import RouteSettings
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.schedule import paging
 from smtpraft.delivery.schedule.backlog import ById, ByNumber, ByTime, Search
+from smtpraft.delivery.schedule.connection_limits import STORE
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.schedule.schedule import Schedule
@@ -63,7 +64,7 @@ def schedule(loaded_max: int = 1000) -> Schedule:
         ME,
         Routes(ROUTES),
         loaded_max=loaded_max,
-        make_queue=lambda to: DestinationQueue(to, connections_max=8, probe_s=60, jitter=lambda: 1.0),
+        make_queue=lambda to: DestinationQueue(to, limits=STORE, probe_s=60, jitter=lambda: 1.0),
     )
 
 

@@ -15,6 +15,7 @@ from smtpraft.delivery.attempt import DeliveryStatus, RecipientResult, RemoteHos
 from smtpraft.delivery.outcomes import DeliveryMetrics, OutcomeBuilder, notification
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Routes, parse_destination
+from smtpraft.delivery.schedule.connection_limits import STORE
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.schedule.schedule import ATTEMPT_RECIPIENTS_MAX, Schedule
 from smtpraft.spool import commands
@@ -54,7 +55,7 @@ def test_an_attempt_of_the_most_recipients_with_the_longest_answers_fits_an_entr
         ME,
         Routes([RouteSettings(domain="*", to="smtp://any:25")]),
         loaded_max=10_000,
-        make_queue=lambda to: DestinationQueue(to, connections_max=8, probe_s=60, jitter=lambda: 1.0),
+        make_queue=lambda to: DestinationQueue(to, limits=STORE, probe_s=60, jitter=lambda: 1.0),
     )
     plan.load(message(ATTEMPT_RECIPIENTS_MAX + 100), 0)
     (queue,) = plan.queues.values()
@@ -92,7 +93,7 @@ def test_the_other_recipients_are_next() -> None:
         ME,
         Routes([RouteSettings(domain="*", to="smtp://any:25")]),
         loaded_max=10_000,
-        make_queue=lambda to: DestinationQueue(to, connections_max=8, probe_s=60, jitter=lambda: 1.0),
+        make_queue=lambda to: DestinationQueue(to, limits=STORE, probe_s=60, jitter=lambda: 1.0),
     )
     info = message(ATTEMPT_RECIPIENTS_MAX * 3 - 100)
     plan.load(info, 0)

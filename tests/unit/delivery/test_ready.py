@@ -5,12 +5,13 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from smtpraft.delivery.routes import DISCARD
+from smtpraft.delivery.schedule.connection_limits import STORE
 from smtpraft.delivery.schedule.destination import DestinationQueue, Ready
 from smtpraft.delivery.schedule.job import Item, Job
 
 from .schedules import message
 
-QUEUE = DestinationQueue(DISCARD, connections_max=1, probe_s=60, jitter=lambda: 1.0)
+QUEUE = DestinationQueue(DISCARD, limits=STORE, probe_s=60, jitter=lambda: 1.0)
 
 
 def job(number: int, sender: str = "", *, is_bounce: bool = False) -> Job:

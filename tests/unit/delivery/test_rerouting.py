@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.routes import NO_ROUTE, MemberRoutes, Routes
 from smtpraft.delivery.schedule import schedule as schedule_module
+from smtpraft.delivery.schedule.connection_limits import STORE
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.schedule.schedule import Schedule
@@ -57,7 +58,7 @@ def test_only_waiting_mail_whose_destination_has_changed_is_reported_for_a_retry
         ME,
         routes(one="one", any="any"),
         loaded_max=100,
-        make_queue=lambda to: DestinationQueue(to, connections_max=8, probe_s=60, jitter=lambda: 1.0),
+        make_queue=lambda to: DestinationQueue(to, limits=STORE, probe_s=60, jitter=lambda: 1.0),
         on_rerouted=moved.append,
     )
     plan.load(message(1, "a@one.example", due_ms=500, attempts=1), 0)

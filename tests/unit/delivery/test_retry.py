@@ -9,6 +9,7 @@ import pytest
 from smtpraft.delivery.attempt import FailureScope, deferred
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import parse_destination
+from smtpraft.delivery.schedule.connection_limits import STORE
 from smtpraft.delivery.schedule.destination import KEEP_WAITING_S, DestinationQueue, FailureEffect
 from smtpraft.delivery.smtp.login import AUTH
 
@@ -20,7 +21,7 @@ def schedule(*retry_s: float, jitter: float = 0, expire_s: float = 1000) -> Retr
 
 
 def queue() -> DestinationQueue:
-    return DestinationQueue(parse_destination("smtp://x:25"), connections_max=8, probe_s=60, jitter=lambda: 1.0)
+    return DestinationQueue(parse_destination("smtp://x:25"), limits=STORE, probe_s=60, jitter=lambda: 1.0)
 
 
 def test_the_last_interval_repeats() -> None:

@@ -10,6 +10,7 @@ import pytest
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.schedule.backlog import ByNumber
+from smtpraft.delivery.schedule.connection_limits import STORE
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.schedule.schedule import Schedule
 from smtpraft.spool.types import Changes, number_of
@@ -25,7 +26,7 @@ def cost(destinations: int, messages: int, loaded_max: int) -> float:
         ME,
         Routes([RouteSettings(domain=f"d{n}.example", to=f"smtp://h{n}:25") for n in range(destinations)]),
         loaded_max=loaded_max,
-        make_queue=lambda to: DestinationQueue(to, connections_max=8, probe_s=60, jitter=lambda: 1.0),
+        make_queue=lambda to: DestinationQueue(to, limits=STORE, probe_s=60, jitter=lambda: 1.0),
     )
     infos = [message(n + 1, f"a@d{n % destinations}.example") for n in range(messages + destinations)]
     numbered = {number_of(info.id): info for info in infos}

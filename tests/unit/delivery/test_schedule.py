@@ -10,6 +10,7 @@ from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.schedule import backlog as backlog_module
 from smtpraft.delivery.schedule import paging
 from smtpraft.delivery.schedule.backlog import ById, ByNumber, ByTime
+from smtpraft.delivery.schedule.connection_limits import STORE
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.schedule.job import Job
 from smtpraft.delivery.schedule.schedule import Schedule
@@ -322,7 +323,7 @@ def test_silent_destinations_that_fill_memory_leave_room_for_those_that_serve() 
         ME,
         Routes([RouteSettings(domain=f"d{n}.example", to=f"smtp://h{n}:25") for n in range(45)]),
         loaded_max=200,
-        make_queue=lambda to: DestinationQueue(to, connections_max=8, probe_s=60, jitter=lambda: 1.0),
+        make_queue=lambda to: DestinationQueue(to, limits=STORE, probe_s=60, jitter=lambda: 1.0),
     )
     infos = {message_id(i): message(i, f"a@d{i % 45}.example") for i in range(1, 45 * 40 + 1)}
     plan.forget_all(0)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from smtpraft.delivery.routes import DISCARD
 from smtpraft.delivery.schedule.backlog import OTHERS, SENDERS_MAX, Backlog
+from smtpraft.delivery.schedule.connection_limits import STORE
 from smtpraft.delivery.schedule.destination import DestinationQueue
 from smtpraft.delivery.streams import OTHER_WORDS, WORDS_MAX, StreamWords
 from smtpraft.spool.types import Changes
@@ -40,7 +41,7 @@ def test_own_mail_has_the_first_word_of_its_envelope_sender(login: str, address:
 
 
 def test_the_words_of_a_sender_count_as_one_towards_the_backlogs_of_a_destination() -> None:
-    backlog, queue = Backlog(), DestinationQueue(DISCARD, connections_max=1, probe_s=60, jitter=lambda: 1.0)
+    backlog, queue = Backlog(), DestinationQueue(DISCARD, limits=STORE, probe_s=60, jitter=lambda: 1.0)
     streams = [("shop", f"word{number}") for number in range(100)]
     streams += [(f"user{number}", "anna") for number in range(SENDERS_MAX)]
     for number, stream in enumerate(streams, start=1):

@@ -9,16 +9,20 @@ import pytest
 
 from smtpraft.delivery.attempt import DestinationFailed, deferred, unreached
 from smtpraft.delivery.smtp import sites
-from smtpraft.delivery.smtp.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Site, SiteFull, Sites, SiteSlots
+from smtpraft.delivery.smtp.sites import (
+    CONNECTIONS_INITIAL,
+    CONNECTIONS_MAX,
+    Site,
+    SiteFull,
+    SiteLimit,
+    Sites,
+    SiteSlots,
+)
 from tests.rig.waiting import until
 
 
-def one_node() -> int:
-    return 1
-
-
 async def test_a_site_gets_more_with_each_success_and_half_when_it_refuses() -> None:
-    site = Site(one_node)
+    site = Site()
     for place in range(CONNECTIONS_INITIAL):
         site.enter(place)
     with pytest.raises(SiteFull):
@@ -33,7 +37,7 @@ async def test_a_site_gets_more_with_each_success_and_half_when_it_refuses() -> 
 @pytest.mark.parametrize("answer", [unreached("4.4.1", "refused", "connect"), deferred("4.3.2", "closing", "EHLO")])
 @pytest.mark.parametrize("states", list(product(("full", "down"), repeat=3)), ids="-".join)
 async def test_a_servers_limit_grows_slowly_only_if_it_was_last_found_full(states, answer) -> None:
-    known, address = Sites(one_node), "192.0.2.1"
+    known, address = Sites(), "192.0.2.1"
 
     async def accept() -> None:
         pass
@@ -69,7 +73,7 @@ async def test_a_servers_limit_grows_slowly_only_if_it_was_last_found_full(state
 
 
 async def test_the_cluster_shares_a_limit() -> None:
-    assert [Site(lambda nodes=nodes: nodes).limit for nodes in (0, 1, 3, 100)] == [
+    assert [Site(SiteLimit(nodes=lambda nodes=nodes: nodes)).limit for nodes in (0, 1, 3, 100)] == [
         CONNECTIONS_INITIAL,
         CONNECTIONS_INITIAL,
         2,
@@ -78,7 +82,7 @@ async def test_the_cluster_shares_a_limit() -> None:
 
 
 async def test_waiters_are_served_in_order() -> None:
-    site = Site(one_node, first=1, most=1)
+    site = Site(SiteLimit(1, 1))
     site.enter("a")
     called: list[str] = []
     for who in ("b", "c"):
@@ -97,7 +101,7 @@ async def test_waiters_are_served_in_order() -> None:
 
 async def test_a_waiter_that_does_not_respond_loses_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sites, "RESERVED_S", 0.0)
-    site = Site(one_node, first=1, most=1)
+    site = Site(SiteLimit(1, 1))
     site.enter("a")
     with pytest.raises(SiteFull) as full:
         site.enter("b")
@@ -108,7 +112,7 @@ async def test_a_waiter_that_does_not_respond_loses_its_slot(monkeypatch: pytest
 
 
 async def test_a_waiter_that_comes_too_late_is_the_next_in_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    site, called = Site(one_node, first=1, most=1), []
+    site, called = Site(SiteLimit(1, 1)), []
     site.enter("a")
     for who in "bcd":
         site.wait(who, lambda who=who: called.append(who) or True)
@@ -126,7 +130,7 @@ async def test_a_waiter_that_comes_too_late_is_the_next_in_line(monkeypatch: pyt
 
 async def test_waiters_that_always_come_too_late_do_not_starve_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sites, "RESERVED_S", 0.0)
-    site, called = Site(one_node, first=1, most=1), []
+    site, called = Site(SiteLimit(1, 1)), []
 
     def call(who: str) -> bool:
         if called and "c" not in called and len(called) < 20:
@@ -141,7 +145,7 @@ async def test_waiters_that_always_come_too_late_do_not_starve_the_others(monkey
 
 
 async def test_a_slot_that_a_waiter_no_longer_wants_goes_to_the_next() -> None:
-    site = Site(one_node, first=1, most=1)
+    site = Site(SiteLimit(1, 1))
     site.enter("a")
     site.wait("b", lambda: False)
     site.wait("c", lambda: True)
@@ -151,7 +155,7 @@ async def test_a_slot_that_a_waiter_no_longer_wants_goes_to_the_next() -> None:
 
 
 async def test_sites_without_connections_are_forgotten() -> None:
-    known = Sites(one_node)
+    known = Sites()
     busy = known.of(frozenset({"busy"}))
     busy.enter("a")
     for number in range(2000):

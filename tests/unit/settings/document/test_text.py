@@ -99,6 +99,14 @@ def test_a_file_cannot_name_a_secret(tmp_path: Path) -> None:
         load(str(tmp_path / "file"), {})
 
 
+@pytest.mark.parametrize("value", ["0", '"0"'])
+def test_automatic_connections_are_written_only_at_their_level(value: str) -> None:
+    text, level = f"[delivery]\nconnections_per_route = {value}\nidle_timeout_s = 1", Feature.AUTOMATIC_CONNECTIONS
+    (problem,) = problems(text, level - 1)
+    assert "delivery.connections_per_route: 0 needs level 9" in problem
+    assert with_document(Config(), text, level=level).delivery.connections_per_route == 0
+
+
 def test_suppression_waits_for_its_level() -> None:
     text = 'delivery.suppress_s = "30d"'
     (problem,) = problems(text, Feature.SUPPRESSION - 1)
