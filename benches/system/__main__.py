@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benches.system import budget, builds, bulk, connections, debian, document, peers, tls
+from benches.system import budget, builds, bulk, connections, debian, document, peers, slow_servers, tls
 from benches.system.document import FIGURES
 from benches.system.features import suite as features
 from benches.system.features.cases import FEATURES
@@ -39,6 +39,7 @@ ALL: Final = {
     "tls": tls.relay_inside_tls,
     "clients": tls.clients_inside_tls,
     "connections": connections.measure,
+    "slow": slow_servers.measure,
     "logpeers": peers.log_beside_peers,
     "budget": budget.measure,
     "bulk": bulk.measure,

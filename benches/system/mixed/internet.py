@@ -17,6 +17,7 @@ from benches.system.realmail.receiver import Arrival, ProgramSession, ReceivingS
 
 LATE_GREETING_S: Final = 6.0  # postscreen's default
 SCAN_S: Final = 20.0
+FILTER_S: Final = 0.25
 SEGMENT_BYTES: Final = 1460  # as on Ethernet
 WINDOW_BYTES: Final = 64 * 1024
 
@@ -32,6 +33,8 @@ class Behaviour(Enum):
     """It is slow, and greets only after `LATE_GREETING_S`."""
     SCANNING = auto()
     """It answers the final dot after `SCAN_S`."""
+    FILTERING = auto()
+    """It answers the final dot after `FILTER_S`."""
     NARROW = auto()
     """It reads 1 MB a second on each connection."""
     CRAWLING = auto()
@@ -87,6 +90,8 @@ async def listen(domains: Iterable[Domain], offers_tls: bool, arrivals: list[Arr
                 await loop.create_server(partial(SlowSession, arrivals, tls, greeting_s, trip_s), *address)
             case Behaviour.SCANNING:
                 await loop.create_server(partial(ScanningSession, arrivals, tls), *address)
+            case Behaviour.FILTERING:
+                await loop.create_server(partial(ScanningSession, arrivals, tls, FILTER_S), *address)
             case Behaviour.NARROW | Behaviour.CRAWLING:
                 session = partial(NarrowSession, arrivals, tls, _BYTES_PER_S[domain.behaviour])
                 await loop.create_server(session, sock=_narrow_listener(address))
@@ -151,9 +156,10 @@ class NarrowProgramSession(ProgramSession):
 
 
 class ScanningSession(ReceivingSession):
-    """Answers each final dot after `SCAN_S`. Only then has the message arrived, even if the client has left."""
+    """Answers each final dot after `scan_s`. Only then has the message arrived, even if the client has left."""
 
-    def __init__(self, arrivals: list[Arrival], tls: ssl.SSLContext | None) -> None:
+    def __init__(self, arrivals: list[Arrival], tls: ssl.SSLContext | None, scan_s: float = SCAN_S) -> None:
+        self._scan_s = scan_s
         self._scanned: list[Arrival] = []
         super().__init__(self._scanned, tls)
         self._accepted = arrivals
@@ -166,7 +172,7 @@ class ScanningSession(ReceivingSession):
 
     def _take_content(self, replies: list[bytes]) -> bool:
         if super()._take_content(replies):
-            asyncio.get_running_loop().call_later(SCAN_S, self._accept, replies.pop())
+            asyncio.get_running_loop().call_later(self._scan_s, self._accept, replies.pop())
         return False
 
     def _accept(self, reply: bytes) -> None:

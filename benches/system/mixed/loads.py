@@ -38,6 +38,8 @@ class Load:
     """The number of recipients of each message."""
     relay: Domain | None = None
     """If given, its server takes all outgoing mail, in place of the domains' own servers."""
+    kept_sessions: int = 0
+    """If given, so many sessions share the messages. Otherwise one message follows the other, each in a new session."""
     program: Domain | None = None
     """If given, this domain's mail is posted to a program. Only this build can run such a load."""
     urgent: tuple[UrgentMail, ...] = ()
@@ -112,6 +114,7 @@ _SCANNED: Final = Load(
     batch_recipients=1,
     urgent=(UrgentMail.INVOICE,),
 )
+_DISTANT: Final = Domain(50, Behaviour.SLOW)  # its number gives it round trips of 100 ms
 _PROGRAM: Final = Domain(0, Behaviour.PROGRAM)
 
 LOADS: Final = {
@@ -135,8 +138,25 @@ LOADS: Final = {
     "newsletter-relay": replace(
         _NEWSLETTER,
         label="the newsletter through one relay",
-        relay=Domain(50, Behaviour.SLOW),  # its number gives it round trips of 100 ms
+        relay=_DISTANT,
         urgent=(UrgentMail.RESET,),
+    ),
+    "provider": Load(
+        "600 messages for a provider 100 ms away",
+        4000,
+        600,
+        lambda count: [_DISTANT] * count,
+        batch_recipients=1,
+        kept_sessions=10,
+    ),
+    "scanning-relay": Load(
+        "300 messages through a relay that scans each for 0.25 s",
+        4000,
+        300,
+        partial(_alike, Behaviour.FAST),
+        batch_recipients=1,
+        relay=Domain(0, Behaviour.FILTERING),
+        kept_sessions=10,
     ),
     "texts": Load(
         "1,000 messages of 2 MB for servers that read 40 KB/s",

@@ -90,7 +90,7 @@ class Run:
             return turn == 0 or (is_loaded and spent_s < limit_s - LAST_S)
 
         async with asyncio.TaskGroup() as tasks:
-            bulk = tasks.create_task(traffic.send_load(letters), name="load")
+            bulk = tasks.create_task(traffic.send_load(letters, load.kept_sessions), name="load")
             other = tasks.create_task(traffic.send_other(len(letters), goes_on), name="other-mail")
             urgent = tasks.create_task(traffic.send_urgent(load.urgent, domains, goes_on), name="urgent-mail")
             for poll in range(1, round(limit_s / POLL_S) + 1):

@@ -1,4 +1,4 @@
-"""The clients of mixed mail. Each message has a session of its own, and goes to the next host if that fails."""
+"""The clients of mixed mail. A message goes to the next host if its session fails."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import random
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import Final
@@ -41,11 +42,15 @@ class Traffic:
         self._progress = progress
         self._tls = trusting_all()
 
-    async def send_load(self, letters: Sequence[Letter]) -> None:
-        """Send one message after the other to the first host."""
-        for letter in letters:
-            await self._send(letter, 0)
-        self._progress("  the whole load is accepted")
+    async def send_load(self, letters: Sequence[Letter], kept_sessions: int = 0) -> None:
+        """Send the messages to the first host. For `kept_sessions`, see `Load`."""
+        began_at = time.monotonic()
+        if kept_sessions:
+            await asyncio.gather(*(self._send(letters[first::kept_sessions], 0) for first in range(kept_sessions)))
+        else:
+            for letter in letters:
+                await self._send([letter], 0)
+        self._progress(f"  the whole load is accepted after {time.monotonic() - began_at:.1f} s")
 
     async def send_other(self, first_number: int, goes_on: Callable[[int], bool]) -> None:
         """Send other mail at a fixed rate, however slow the replies are.
@@ -75,17 +80,25 @@ class Traffic:
         async with asyncio.TaskGroup() as tasks:
             for letter, kind, first_host in mail:
                 self._tally.expect(letter, kind, due_at)
-                tasks.create_task(self._send(letter, first_host), name=f"{kind}-message")
+                tasks.create_task(self._send([letter], first_host), name=f"{kind}-message")
                 due_at += 1 / per_s
                 await asyncio.sleep(due_at - time.monotonic())
 
-    async def _send(self, letter: Letter, first_host: int) -> None:
+    async def _send(self, letters: Sequence[Letter], first_host: int) -> None:
+        """Send messages of one sender in one session."""
+        unsent = deque(letters)
         for place in itertools.count(first_host):
+            if not unsent:
+                return
+            letter = unsent[0]
             server = self._access(letter.sender, self._hosts[place % len(self._hosts)])
             session = None
             try:
                 with closing(await open_session(server)) as session:
-                    await session.send(letter.sender, letter.recipients, letter.header + letter.body)
+                    while unsent:
+                        letter = unsent[0]
+                        await session.send(letter.sender, letter.recipients, letter.header + letter.body)
+                        unsent.popleft()
                     await session.quit()
                     return
             except SessionFailed as error:

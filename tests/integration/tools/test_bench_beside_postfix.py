@@ -44,6 +44,10 @@ def test_a_large_message_and_notes_arrive_through_the_relay_of_both_systems() ->
     assert "not finished" not in tables
 
 
+def test_the_loads_for_slow_servers_arrive_through_both_systems() -> None:
+    assert trial("benches.system", "--only=slow").count(": time ÷ Postfix's") == 4
+
+
 def test_the_mail_of_a_domain_passes_all_checks_of_both_systems() -> None:
     assert "`domain`: " in trial("benches.system", "--only=real.domain")
 
