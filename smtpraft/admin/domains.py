@@ -42,9 +42,14 @@ class CheckedDomainView(DomainView):
 class DomainsQuery(Struct):
     """The query of the list of domains."""
 
-    check: Annotated[str, choices("1"), doc(f"Begin a check of DNS, unless one ended in the last {FRESH_S:.0f} s.")] = (
-        ""
-    )
+    check: Annotated[
+        str,
+        choices("1", "now"),
+        doc(
+            f"1: begin a check of DNS, unless one of the same domains runs, or ended in the last {FRESH_S:.0f} s. "
+            "`now`: begin one in any case, after the one that runs."
+        ),
+    ] = ""
     skip: Annotated[int, Meta(ge=0, description="Leave out this many domains."), _SKIP] = 0
 
 
@@ -82,16 +87,21 @@ class DomainHandlers(Handlers):
         self._domains = domains
         self._dns: DnsCheckView | None = None
         self._checked_at = -FRESH_S
+        self._checked_names: list[str] = []
+        self._is_check_wanted = False
         self._tasks = Tasks(log, vital=False)
         self._checking: asyncio.Task[None] | None = None
 
     @get("/v1/domains", AccessRole.READ, needs_settings=True)
     async def get_domains(self, query: DomainsQuery) -> DomainsView:
         """List the domains, local or only sending, and the state of their DNS records."""
-        if query.check and self._checking is None and time.monotonic() - self._checked_at >= FRESH_S:
-            self._checking = self._tasks.start(self._check(), "dns-check")
         keyed, local = await self._domains.keyed(), self._local()
-        names = [*local, *sorted(keyed.keys() - local.keys())][query.skip :]
+        names = [*local, *sorted(keyed.keys() - local.keys())]
+        is_fresh = self._checking is not None or time.monotonic() - self._checked_at < FRESH_S
+        if query.check == "now" or (query.check and not (is_fresh and names == self._checked_names)):
+            self._checked_names, self._is_check_wanted = names, True
+            self._checking = self._checking or self._tasks.start(self._check(), "dns-check")
+        names = names[query.skip :]
         views = [self._view(name, local, keyed) for name in names[:DOMAINS_MAX]]
         return DomainsView(views, len(names) > DOMAINS_MAX, self._dns, self._checking is not None)
 
@@ -130,6 +140,8 @@ class DomainHandlers(Handlers):
 
     async def _check(self) -> None:
         try:
-            self._dns = await self._domains.check_dns()
+            while self._is_check_wanted:
+                self._is_check_wanted = False
+                self._dns = await self._domains.check_dns()
         finally:
             self._checking, self._checked_at = None, time.monotonic()

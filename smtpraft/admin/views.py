@@ -11,6 +11,8 @@ from typing import Annotated, Any, Final
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 QUEUE_STATES: Final = ("queued", "deferred", "held")
+GROUP_STATES: Final = ("waiting", "held", "returned", "deleted", "unknown", "delivered")
+GROUPS_PER_STATE_MAX: Final = 10
 
 JsonObject = dict[str, Any]
 
@@ -42,6 +44,30 @@ class DifferenceView(Struct):
     text: Annotated[str, doc("The difference in one line, for people.")]
 
 
+class RecipientGroupView(Struct, kw_only=True):
+    """The recipients of a message that have the same state and the same last reply."""
+
+    state: Annotated[str, choices(*GROUP_STATES)]
+    recipients: Annotated[list[str], doc("The first few of them.")]
+    count: int
+    reply: Annotated[str | None, doc("The last reply for them, or our own reason.")]
+    next_attempt: Annotated[float | None, doc("If they were deferred: when they are due.")] = None
+    destination: Annotated[str | None, doc("If they wait: where the present routes send them.")] = None
+    cause: Annotated[
+        str | None, doc("If they wait: `suspended`, `stopped`, `no-route`, `deferred`, `down` or `due`.")
+    ] = None
+    waits_because: Annotated[str | None, doc("The cause in words, for people.")] = None
+
+
+RecipientGroups = Annotated[
+    list[RecipientGroupView],
+    doc(
+        "The present state of the recipients, or of those that `about` names. Those that wait come first. "
+        f"After {GROUPS_PER_STATE_MAX} groups of one state, a last one has the rest, without a reply or a cause."
+    ),
+]
+
+
 # For speed, the JSON of these two is written by SQLite and `spool/database/listing.py`, and sent unparsed.
 # tests/integration/admin/test_openapi.py checks that it has exactly these fields.
 
@@ -59,7 +85,10 @@ class RecipientView(Struct):
 
 
 class MessageView(Struct):
-    """A queued message, without its content. `header_from`, `key` and `subject` come only with `details=1`."""
+    """A queued message, without its content.
+
+    `header_from`, `key` and `subject` come only with `details=1`; `about` and `recipient_groups` only with `groups=1`.
+    """
 
     id: Annotated[str, doc("The queue id.")]
     index: Annotated[int, doc("The index of the log entry that created the message.")]
@@ -92,3 +121,7 @@ class MessageView(Struct):
     header_from: HeaderFrom | UnsetType = UNSET
     key: Key | UnsetType = UNSET
     subject: Subject | UnsetType = UNSET
+    about: Annotated[str | None, doc("The filter's address or `@domain`, if not all recipients match.")] | UnsetType = (
+        UNSET
+    )
+    recipient_groups: RecipientGroups | UnsetType = UNSET

@@ -6,6 +6,7 @@ import contextlib
 import re
 import socket
 import struct
+import zlib
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
 from urllib.parse import unquote
@@ -30,7 +31,9 @@ from smtpraft.spool.types import parse_message_id
 TEXT_BYTES_MAX: Final = 1600
 LIST_BYTES_MAX: Final = 1400  # a hundred queue ids
 FIELD_BYTES_MAX: Final = 512  # an entry of a list
+DIGESTED_MAX: Final = 10_000  # the ids of one request; their digest fits into a record
 _NAME_BYTES_MAX: Final = 160
+_CHECKSUM_BYTES: Final = 4
 
 _WHICH: Final = "[, of those with {listed_with}][: {ids}][, out of {among}][: {filter}][: {all}]"
 _REVISION: Final = "[, as revision {answer.revision}][: {answer.changed}]"
@@ -135,6 +138,28 @@ def describe_change(route: str, parameters: Mapping[str, str], body: Struct | No
 
     text = FIELD.sub(lambda field: _quoted(field[1], fields[field[1]]), _CHOICE.sub(choose, TEXTS[route]))
     return abridged(text, TEXT_BYTES_MAX)
+
+
+def list_digest(body: Struct | None, answer: object) -> bytes:
+    """Return a checksum of each name or id that a change is about, if they are too many for its text; else b""."""
+    listed = {"targets": getattr(body, "targets", None), **_objects(body, answer)}
+    items = [item for value in listed.values() if isinstance(value, list) for item in value][:DIGESTED_MAX]
+    if sum(len(item.encode("utf-8", "replace")) + 2 for item in items) <= LIST_BYTES_MAX:
+        return b""
+    return b"".join(map(_checksum, items))
+
+
+def is_in_digest(item: str, digest: bytes) -> bool:
+    """True if `digest`, a result of `list_digest`, has the whole name or id `item`, in any case."""
+    checksum = _checksum(item)
+    at = digest.find(checksum)
+    while at > 0 and at % _CHECKSUM_BYTES:
+        at = digest.find(checksum, at + 1)
+    return at >= 0
+
+
+def _checksum(item: str) -> bytes:
+    return zlib.crc32(item.lower().encode("utf-8", "replace")).to_bytes(_CHECKSUM_BYTES)
 
 
 def _objects(body: Struct | None, answer: object) -> dict[str, object]:

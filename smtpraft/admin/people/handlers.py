@@ -30,7 +30,7 @@ from smtpraft.policy.recipients.aliases import Alias, AliasError, UnknownAlias
 from smtpraft.policy.recipients.grants import GrantError, UnknownGrant
 from smtpraft.policy.recipients.lookup import AddressBook
 from smtpraft.policy.rules.lists import ListError, NotListed
-from smtpraft.protocols.mail.mailbox import canonical_address, repaired
+from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain, repaired
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import BatchConflict
@@ -74,6 +74,7 @@ _Domains = Annotated[
 _Grants = Annotated[list[str], doc("Addresses and @domains that the user may also send as, in canonical form.")]
 _Total = Annotated[int, doc("With `total=1`: the number of entries that match, on all pages.")]
 _SKIP_DIGITS: Final = 9
+_TARGETS_NAMED: Final = 20
 
 
 def _skip_count(text: str) -> int | None:
@@ -161,6 +162,9 @@ class DeleteAliasRequest(Struct):
 
     name: _AliasName
     targets: _Targets | UnsetType = UNSET
+    expected: Annotated[list[str], doc("Change nothing unless these are its targets now, as listed.")] | UnsetType = (
+        UNSET
+    )
 
 
 class DomainList(Struct):
@@ -561,8 +565,7 @@ class PeopleHandlers(Handlers):
         """Create an alias, or replace its targets. 409 with the code `conflict`: its targets are not `expected`."""
 
         def replaced(targets: Sequence[str]) -> list[str]:
-            if body.expected is not UNSET and body.expected != list(targets):
-                raise ApiError(409, f"somebody else has changed {body.name}: look at it, and try again", "conflict")
+            _check_expected(body, targets)
             return body.targets
 
         return await self._change_alias(body.name, replaced)
@@ -574,12 +577,13 @@ class PeopleHandlers(Handlers):
 
     @post("/v1/aliases/delete", errors=(404, 409))
     async def delete_alias(self, body: DeleteAliasRequest) -> ChangedAliasView:
-        """Delete an alias, or some of its targets."""
-        if body.targets is UNSET:
-            return await self._change_alias(body.name, lambda _: [])
-        removed = {canonical_address(target) for target in body.targets}
+        """Delete an alias, or some of its targets. 409 with the code `conflict`: its targets are not `expected`."""
 
         def without(targets: Sequence[str]) -> list[str]:
+            _check_expected(body, targets)
+            if body.targets is UNSET:
+                return []
+            removed = {canonical_address(target) for target in body.targets}
             left = [target for target in targets if canonical_address(target) not in removed]
             if len(targets) - len(left) < len(removed):
                 unknown = removed - {canonical_address(target) for target in targets}
@@ -660,13 +664,14 @@ class PeopleHandlers(Handlers):
         `texts` returns the texts of an entry that `query.match` is searched in. `view` returns None for an entry that
         was deleted a moment ago.
         """
-        limit, match = query.limit, query.match.lower()
+        limit, spellings = query.limit, _spellings(query.match)
         skip = query.skip if isinstance(query, NumberedPageQuery) else 0
         wants_total = isinstance(query, NumberedPageQuery) and query.total == "1"
 
         def matching(after: str) -> Iterator[str]:
             for name in self._sorted[kind].after(after, names):
-                if (not match or any(match in text.lower() for text in texts(name))) and is_listed(name):
+                is_match = not query.match or any(each in text.lower() for text in texts(name) for each in spellings)
+                if is_match and is_listed(name):
                     yield name
 
         def page() -> _PeoplePage[_Item]:
@@ -713,6 +718,23 @@ class PeopleHandlers(Handlers):
             return (name, *self._aliases.targets(name))
         except KeyError:
             return ()  # deleted a moment ago
+
+
+def _check_expected(body: PutAliasRequest | DeleteAliasRequest, targets: Sequence[str]) -> None:
+    """Raise ApiError if the request expects other `targets` than the alias has."""
+    if body.expected is UNSET or body.expected == list(targets):
+        return
+    if body.expected:
+        raise ApiError(409, f"somebody else has changed {body.name}: look at it, and try again", "conflict")
+    more = f" and {len(targets) - _TARGETS_NAMED} more" if len(targets) > _TARGETS_NAMED else ""
+    text = f"{body.name} exists already, and leads to {', '.join(targets[:_TARGETS_NAMED])}{more}"
+    raise ApiError(409, text, "conflict")
+
+
+def _spellings(match: str) -> set[str]:
+    """Return the text of a search in lower case, and also with its domain as names are stored: in A-labels."""
+    local_part, at, domain = match.lower().rpartition("@")
+    return {match.lower(), local_part + at + canonical_domain(domain)} if not domain.isascii() else {match.lower()}
 
 
 def submission_of(config: Config, server: str) -> SubmissionView:

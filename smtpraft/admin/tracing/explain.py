@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -9,11 +10,13 @@ from typing import Annotated, Final, Literal
 
 from aiohttp import web
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from smtpraft.admin.access import is_local
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.control.document import BODY_BYTES_MAX, document_errors
 from smtpraft.admin.routes import Handlers, post
+from smtpraft.admin.tracing.pasted import pasted_address
 from smtpraft.admin.views import choices, doc
 from smtpraft.config import ConfigError
 
@@ -30,7 +33,7 @@ class ExplainRequest(Struct):
     """A client and its message."""
 
     client: Annotated[str, Meta(examples=["192.0.2.1"], description="The client's IP address.")]
-    sender: Annotated[str, doc("Empty, or <>, for the null sender.")]
+    sender: Annotated[str, doc("Empty, or <>, for the null sender. Any address may be written as `Name <address>`.")]
     recipients: list[str]
     login: Annotated[str, doc("The client logs in as this user, with the right password.")] = ""
     listener: Annotated[int, doc("A port of smtp.listen. 0: the usual one for such a client.")] = 0
@@ -123,6 +126,8 @@ class ExplainHandlers(Handlers):
 
         422: `settings` are invalid. 403: only the Unix socket may try them.
         """
+        recipients = [*map(_without_name, body.recipients[:RECIPIENTS_MAX]), *body.recipients[RECIPIENTS_MAX:]]
+        body = replace(body, sender=_without_name(body.sender), recipients=recipients, login=_without_name(body.login))
         with document_errors():
             try:
                 return await self.explain(body, is_local(request))
@@ -130,3 +135,11 @@ class ExplainHandlers(Handlers):
                 raise ApiError(400, str(error)) from None
             except ConfigError as error:
                 raise ApiError(422, str(error), "settings") from None
+
+
+def _without_name(text: str) -> str:
+    """Return the address in `Name <address>`. Any other text stays, so that it gets the reply that a client would."""
+    if len(text) <= WORD_CHARS_MAX and text.isprintable() and text.strip().find("<") > 0 and text.strip().endswith(">"):
+        with contextlib.suppress(ValueError):
+            return pasted_address(text)
+    return text

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 from msgspec import UNSET, Struct, UnsetType
 
+from smtpraft.admin.tracing.waits import RecipientWaits
 from smtpraft.admin.views import Time, doc
 from smtpraft.protocols.mail.benchdomain import is_bench_address
 from smtpraft.protocols.mail.reports import BOUNCED, COMPLAINED, UNCLEAR
@@ -60,7 +61,7 @@ class TraceStepView(Struct):
     end: Annotated[End, doc("Why mail ends here without a delivery, a notification or a copy.")] | UnsetType = UNSET
 
 
-def story_steps(story: Story, info: MessageInfo | None) -> list[TraceStepView]:
+def story_steps(story: Story, info: MessageInfo | None, waits: RecipientWaits | None = None) -> list[TraceStepView]:
     """Return the steps of a message in order. `info` is its state in the queue, which fills gaps of the history."""
     queued = None if story.end else info
     accepted = story.acceptance
@@ -93,6 +94,7 @@ def story_steps(story: Story, info: MessageInfo | None) -> list[TraceStepView]:
     if queued is not None:
         steps += _taken_over_steps(owner, queued.owner, queued.epoch)
         steps += _queued_steps(story, queued)
+        steps += _hindered_steps(queued, waits or {})
     return steps
 
 
@@ -241,6 +243,18 @@ def _queued_steps(story: Story, info: MessageInfo) -> list[TraceStepView]:
     elif info.held and waiting and (info.is_kept or (holds[-1:] != ["held"] and not is_quarantined)):
         steps.append(_step(0, "held", info.owner, "not delivered until it is released"))
     return steps
+
+
+def _hindered_steps(info: MessageInfo, waits: RecipientWaits) -> list[TraceStepView]:
+    hindered: dict[str, list[str]] = {}
+    for recipient in info.recipients:
+        if (wait := waits.get(recipient.ordinal)) and wait.cause.is_hindrance:
+            hindered.setdefault(wait.reason, []).append(recipient.address)
+    steps = [
+        _step(0, "waits", info.owner, f"{_listed(addresses)}: waits because {reason}")
+        for reason, addresses in list(hindered.items())[:EVENTS_FIRST]
+    ]
+    return steps + _omitted_steps(len(hindered) - EVENTS_FIRST)
 
 
 def _omitted_steps(count: int) -> list[TraceStepView]:

@@ -27,6 +27,7 @@ from smtpraft.admin.requests import ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.steps import TraceStepView, ended_steps, in_wall_time, story_steps
 from smtpraft.admin.tracing.summary import Summaries, SummaryView, summary_view
+from smtpraft.admin.tracing.waits import Waits
 from smtpraft.admin.views import HeaderFrom, Key, MessageView, Subject, doc
 from smtpraft.cluster.base.queries import Members, Query
 from smtpraft.cluster.base.status import NodeStatus
@@ -133,7 +134,10 @@ class Tracing(Handlers):
 
     tag = "queue"
 
-    def __init__(self, node: TracingNode, client: SpoolClient, search: MailSearch, summaries: Summaries) -> None:
+    def __init__(
+        self, node: TracingNode, client: SpoolClient, search: MailSearch, summaries: Summaries, waits: Waits
+    ) -> None:
+        self._waits = waits
         self._summaries = summaries
         self._search = search
         self._node = node
@@ -164,9 +168,11 @@ class Tracing(Handlers):
         shown = await self._client.shown(message, linearizable=False) if info else None
         stored = await self._summaries.beyond_history([FoundMessage(story, info)])
         summary = summary_view(stored.get(story.number, story.summary), sees_subjects=caller_of(request).sees_subjects)
+        waits = (await self._waits.of([FoundMessage(story, info)])).get(story.number)
 
         def encode() -> bytes:
-            steps = ended_steps(ended) if ended and not (story.acceptance and story.end) else story_steps(story, info)
+            is_whole = story.acceptance and story.end
+            steps = ended_steps(ended) if ended and not is_whole else story_steps(story, info, waits)
             return _encode_trace(where, summary, shown, in_wall_time(steps, self._client.to_wall_ms))
 
         return await stream(request, [await asyncio.to_thread(encode)], JSON)  # there may be thousands of recipients

@@ -229,6 +229,8 @@ class ClusterFacts:
     """The reason, by destination."""
     mail: MailSummaryView = field(default_factory=MailSummaryView)
     destinations: Sequence[DestinationMailView] = ()
+    waiting: Mapping[str, int] = field(default_factory=dict)
+    """The messages that wait now on all members, by destination. A member's own count of a trouble lags behind."""
     poison: int = 0
     losses: Losses = field(default_factory=Losses)
     service: ServiceFacts = field(default_factory=ServiceFacts)
@@ -379,7 +381,7 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
             remedy = f"No other password will help, so {USE_OAUTH}."
         elif cause == "login" and facts.service.revision:
             remedy = _LOGIN_WITH_DOCUMENT
-        waiting = sum(outage.waiting for outage in seen.values())
+        waiting = _waiting_now(facts, name, sum(outage.waiting for outage in seen.values()))
         yield TroubleView(
             kind,
             _CRITICAL if any(outage.is_critical for outage in seen.values()) else _WARNING,
@@ -401,7 +403,10 @@ def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
         if name in down:
             continue  # `_outages` says why
         found = list(seen.values())
-        is_waiting = any(route.waiting for route in found)
+        waiting = sum(route.waiting for route in found)
+        if not any(route.only_sender for route in found):
+            waiting = _waiting_now(facts, name, waiting)
+        is_waiting = waiting > 0
         remedy = _route_remedy(_server_kind(kind, name), found)
         if is_waiting:
             remedy += " The mail that waits is retried by itself, or at once after `smtpraft queue flush`."
@@ -410,12 +415,17 @@ def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
         yield TroubleView(
             "refusals",
             _CRITICAL if any(route.stops_own_mail for route in found) else _WARNING,
-            ": ".join(filter(None, (_route_title(_server_kind(kind, name), found), _route_counts(found)))),
+            ": ".join(filter(None, (_route_title(_server_kind(kind, name), found), _route_counts(found, waiting)))),
             _reasons(name, {node: route.reason for node, route in seen.items()}),
             f"{remedy} This ends when the route is changed or takes most mail again; failures count for up to a day.",
             [_RETRY] if is_waiting else [],
             _mail_states(waiting=is_waiting, returned=any(route.count for route in found)),
         )
+
+
+def _waiting_now(facts: ClusterFacts, destination: str, reported: int) -> int:
+    """Return all messages that wait for `destination`, if the members that see its trouble have `reported` any."""
+    return reported and (facts.waiting.get(destination) or reported)
 
 
 def _server_kind(kind: str, name: str) -> str:
@@ -438,11 +448,10 @@ def _route_title(kind: str, found: Sequence[RefusingRoute]) -> str:
     return f"{who} nearly all mail" if "" in causes else f"Mail does not {verb}"
 
 
-def _route_counts(found: Sequence[RefusingRoute]) -> str:
+def _route_counts(found: Sequence[RefusingRoute], waiting: int) -> str:
     failed = sum(route.failed_recipients for route in found)
     delivered = sum(route.delivered_recipients for route in found)
     returned = sum(route.count for route in found)
-    waiting = sum(route.waiting for route in found)
     counts = []
     if failed and (delivered or not returned + waiting):
         counts.append(f"{failed} of the last {failed + delivered} recipients were not accepted")

@@ -41,6 +41,7 @@ from smtpraft.node.monitoring.domains import NodeDomains
 from smtpraft.node.monitoring.last_deliveries import LastDeliveries
 from smtpraft.node.monitoring.parts import MonitoredNode
 from smtpraft.node.monitoring.readings import Readings
+from smtpraft.node.monitoring.waits import NodeWaits
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.header_summary import summary_of
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
@@ -84,7 +85,8 @@ class Monitoring:
         self._domains = DomainHandlers(domains)
         self._overview = Overview(node, self._watch, self._history, self._charts, self._readings)
         self.summaries = Summaries(client, history.search, self._summarize)
-        self._tracing = trace.Tracing(node, client, history.search, self.summaries)
+        self.waits = NodeWaits(parts, self._overview)
+        self._tracing = trace.Tracing(node, client, history.search, self.summaries, self.waits)
         self._site = StatusPages(self.feed, self._overview, client)
         destinations = DestinationHandlers(delivery.destination, delivery.suspend)
         self.routes: list[Route] = [

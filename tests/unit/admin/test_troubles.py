@@ -133,6 +133,11 @@ def test_a_store_that_several_nodes_cannot_reach_is_one_trouble() -> None:
     assert trouble.details == ["lmtp://store:24, from a, c: connection refused"]
 
 
+def test_a_trouble_also_counts_the_mail_of_nodes_that_do_not_see_it_yet() -> None:
+    (trouble,) = judged(conditions={"a": STORE, "b": NodeCondition()}, waiting={"lmtp://store:24": 7}).troubles
+    assert trouble.title == "The mail store is down: 7 messages wait"
+
+
 @pytest.mark.parametrize(
     ("way", "title"),
     [
