@@ -200,8 +200,8 @@ def _all(selector: str) -> str:
 
 
 @contextmanager
-def browser(directory: Path) -> Iterator[Page]:
-    """Start Chromium with a profile in `directory`; yield its one tab."""
+def browser(directory: Path, *options: str) -> Iterator[Page]:
+    """Start Chromium with a profile in `directory`, and further `options`; yield its one tab."""
     profile = directory / "profile"
     with (directory / "chromium.log").open("wb") as log:
         process = subprocess.Popen(
@@ -218,6 +218,7 @@ def browser(directory: Path) -> Iterator[Page]:
                 "--remote-debugging-port=0",
                 "--remote-allow-origins=*",
                 f"--user-data-dir={profile}",
+                *options,
                 "about:blank",
             ],
             stdout=log,

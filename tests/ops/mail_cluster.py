@@ -49,21 +49,29 @@ def submit(rig: PageCluster, login: str, recipients: Sequence[str], subject: str
         client.starttls(context=unverified)
         client.login(login, PASSWORD)
         text = f"From: {login}\r\nSubject: {subject}\r\n".encode() + more + b"\r\nhello\r\n"
-        return [_queue(client, login, recipient, text) for recipient in recipients]
+        return [_queue(client, login, [recipient], text) for recipient in recipients]
 
 
 def receive(rig: PageCluster, sender: str, recipient: str, text: bytes, client_address: str = "127.0.0.2") -> str:
     """Send a message without a login, and return its queue id. Only 127.0.0.1 may relay."""
     with smtplib.SMTP("127.0.0.1", rig.nodes[2].smtp_port, "mx.example.com", LIMIT_S, (client_address, 0)) as client:
         client.ehlo()
-        return _queue(client, sender, recipient, text)
+        return _queue(client, sender, [recipient], text)
 
 
-def _queue(client: smtplib.SMTP, sender: str, recipient: str, text: bytes) -> str:
+def relay(rig: PageCluster, sender: str, recipients: Sequence[str]) -> str:
+    """Send one message from the relay network to all these recipients, and return its queue id."""
+    with smtplib.SMTP("127.0.0.1", rig.nodes[2].smtp_port, "app.example.org", LIMIT_S) as client:
+        client.ehlo()
+        return _queue(client, sender, recipients, b"Subject: Your order\r\n\r\nhello\r\n")
+
+
+def _queue(client: smtplib.SMTP, sender: str, recipients: Sequence[str], text: bytes) -> str:
     client.mail(sender)
-    code, reply = client.rcpt(recipient)
-    if code != 250:
-        raise smtplib.SMTPRecipientsRefused({recipient: (code, reply)})
+    for recipient in recipients:
+        code, reply = client.rcpt(recipient)
+        if code != 250:
+            raise smtplib.SMTPRecipientsRefused({recipient: (code, reply)})
     code, reply = client.data(text)
     assert code == 250, reply
     return reply.decode().split()[-1]

@@ -168,12 +168,13 @@ def url_of(node: DemoNode) -> str:
 
 
 @contextlib.contextmanager
-def page_cluster(directory: Path) -> Iterator[PageCluster]:
+def page_cluster(directory: Path, resolver: str = "") -> Iterator[PageCluster]:
+    """Run the nodes and their servers. They ask `resolver`, or else a name server that answers from `zone`."""
     block, loop, servers = PortBlock(), asyncio.new_event_loop(), contextlib.AsyncExitStack()
     rig = PageCluster(directory, list(block.ports), loop)
 
     async def open_servers() -> None:
-        rig.nameserver = await servers.enter_async_context(serving(rig.zone))
+        rig.nameserver = resolver or await servers.enter_async_context(serving(rig.zone))
         for server in (rig.store, rig.relay):
             await servers.enter_async_context(server)
 

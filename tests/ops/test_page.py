@@ -518,7 +518,7 @@ def test_domains_show_their_records_and_certificates(page: Page, rig: PageCluste
     assert not rig.ask(rig.nodes[0], "/v1/domains?check=1")["checking"]
     assert len(rig.zone.asked) == asked
     page.click("#dns-check")
-    page.wait("performance.getEntriesByName(`${location.origin}/v1/domains?check=1`).length === 2")
+    page.wait("performance.getEntriesByName(`${location.origin}/v1/domains?check=now`).length === 1")
     in_three_looks(page, pictures / "domains")
 
 

@@ -18,16 +18,16 @@ import pytest
 
 from smtpraft.admin.source import BODY_BYTES_MAX, HEADER_BYTES_MAX
 from smtpraft.cli.entry import main
-from tests.rig.programs import needed, screenshots
+from tests.rig.programs import needed
 from tests.rig.waiting import LIMIT_S, until_blocking
 
 from .browser import Page, browser
-from .mail_cluster import REASON, SPAM, add_user, mail_cluster, receive, submit
-from .page_cluster import OPERATOR_TOKEN, READ_TOKEN, PageCluster, replying, url_of
+from .mail_cluster import REASON, SPAM, add_user, mail_cluster, receive, relay, submit
+from .page_cluster import OPERATOR_TOKEN, READ_TOKEN, SAVED, PageCluster, replying, url_of
+from .page_use import LAPTOP, confirm, in_all_looks, log_in, visit
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
 
-LAPTOP: Final = (1366, 768)
 BUSY: Final = "451 4.2.1 the mailbox is locked"
 PAUSED: Final = "direct.example"  # delivery to it is suspended, so its mail waits
 
@@ -73,27 +73,8 @@ def helpdesk_token(rig: PageCluster, tmp_path_factory: pytest.TempPathFactory) -
     return output.read_text().split()[0]
 
 
-def log_in(page: Page, url: str, token: str) -> None:
-    page.look(*LAPTOP)
-    page.open(url)
-    page.wait("document.getElementById('login').open")
-    page.enter("#token", token)
-    page.wait("Boolean(document.body.dataset.role)")
-
-
-def visit(page: Page, rig: PageCluster, fragment: str) -> None:
-    rig.ask(rig.nodes[0], "/v1/queue?limit=1")  # the page's node has now applied all that was sent
-    page.open(f"{url_of(rig.nodes[0])}#{fragment}")
-
-
 def wait_actions(page: Page, *labels: str) -> None:
     until_blocking(lambda: page.shown("#mail-actions button") == list(labels), f"the buttons {labels}")
-
-
-def confirm(page: Page, title: str) -> None:
-    page.wait_text("#change[open] #change-title", title)
-    page.click("#change-do")
-    page.wait("!document.getElementById('change').open")
 
 
 def listed(page: Page) -> list[str]:
@@ -110,17 +91,6 @@ def changes(rig: PageCluster, match: str) -> list[str]:
 
 def steps(rig: PageCluster, message: str) -> list[Any]:
     return [step["what"] for step in rig.ask(rig.nodes[0], f"/v1/queue/{message}/trace")["steps"]]
-
-
-def in_all_looks(page: Page, path: Path) -> None:
-    """Photograph the screen light and dark, on a laptop and on a phone, where nothing may need sideways scrolling."""
-    for screen, size in (("phone", (390, 844)), ("laptop", LAPTOP)):
-        for scheme in ("dark", "light"):
-            page.look(*size, dark=scheme == "dark", phone=screen == "phone")
-            page.run("new Promise(requestAnimationFrame)")
-            assert page.run(f"document.documentElement.scrollWidth <= {size[0]}")
-            assert page.run("[...document.querySelectorAll('dialog')].every(one => one.scrollWidth <= one.clientWidth)")
-            page.photograph(screenshots(path.parent) / f"{path.name}-{screen}-{scheme}.png", whole=False)
 
 
 def test_a_stolen_login_is_disabled_and_its_500_messages_are_deleted_with_one_confirmation(
@@ -447,3 +417,206 @@ def test_a_login_is_disabled_from_the_top_senders(page: Page, rig: PageCluster) 
     confirm(page, f"Disable {login}?")
     page.wait_text(f"#result-rows [data-id='{message}']", "Its login is disabled.")
     assert page.run("location.hash") == f"#mail?user={login}&state=held"
+
+
+# ---- whose state is shown, and why mail waits ----
+
+FULL: Final = "450 4.2.2 the mailbox is full"
+
+
+def by_recipient(stage: str, said: str) -> str:
+    """A sink's rule that defers Ann, and knows no `nobody`."""
+    return FULL if stage == "rcpt" and said.startswith("ann") else replying()(stage, said)
+
+
+def wait_steps(rig: PageCluster, message: str, *wanted: str) -> None:
+    until_blocking(lambda: set(wanted) <= set(steps(rig, message)), f"the steps {wanted}")
+
+
+def row(page: Page, message: str) -> list[str]:
+    """Return the state, the recipients and the reply in a message's row."""
+    return page.shown(f"[data-id='{message}'] :is(.pill, .to p, .reply)")
+
+
+def test_the_url_of_a_story_keeps_the_recipient_that_it_is_about(page: Page, rig: PageCluster) -> None:
+    rig.relay.rule = by_recipient
+    message = relay(rig, "shop@example.org", ["ann@story.example", "bob@story.example"])
+    wait_steps(rig, message, "deferred", "delivered")
+    visit(page, rig, "mail?q=bob@story.example")
+    page.click(f"[data-id='{message}'] button")
+    page.wait_text("#message[open] .scope", "State and story of bob@story.example only.")
+    for url in page.run("[location.href, document.getElementById('message-link').href]"):
+        with page.another_window() as other:
+            log_in(other, url, OPERATOR_TOKEN)
+            other.wait_text("#message[open] .scope", "bob@story.example only.")
+            assert other.shown("#message .pill") == ["delivered"]
+            assert FULL not in other.text("#message")
+            assert "Retry now" not in other.shown("#message-actions button")
+
+    page.click("#message .scope a", "Show all 2 recipients")
+    page.wait_text("#message[open] .scope", "State and story of all 2 recipients")
+    assert page.shown("#message .groups :is(.pill, b)") == [
+        "waiting",
+        "ann@story.example",
+        "delivered",
+        "bob@story.example",
+    ]
+    page.wait_text("#search-status", "1 result")
+    page.run("loadStory()")
+    assert row(page, message) == ["delivered", "bob@story.example", "and 1 more", SAVED]
+
+
+def test_a_row_has_the_state_and_the_reply_of_the_address_that_it_shows(
+    page: Page, rig: PageCluster, tmp_path: Path
+) -> None:
+    rig.relay.rule = by_recipient
+    message = relay(rig, "three@example.net", ["nobody@row.example", "ann@row.example", "bob@row.example"])
+    wait_steps(rig, message, "failed", "deferred", "delivered")
+    waiting = ["waiting", "ann@row.example", "and 2 more: 1 returned, 1 delivered", FULL]
+    returned = ["returned", "nobody@row.example", "and 2 more: 1 waiting, 1 delivered", "550 5.1.1 no such mailbox"]
+    for query, expected in (("q=three@example.net", waiting), ("state=returned", returned), ("state=waiting", waiting)):
+        visit(page, rig, f"mail?{query}")
+        page.wait(f"mailList.state === '{query.partition('state=')[2]}' && mailList.answer !== null")
+        assert row(page, message) == expected
+    in_all_looks(page, tmp_path / "three-rows")
+    page.click(f"[data-id='{message}'] button")
+    page.wait_text("#message .groups", "bob@row.example")
+    in_all_looks(page, tmp_path / "three-story")
+
+    rig.relay.rule = replying()
+    page.click("#message-actions button", "Retry now")
+    wait_steps(rig, message, "done")
+    visit(page, rig, "mail?sender=three@example.net")
+    until_blocking(lambda: row(page, message) == [*returned[:2], "and 2 more: 2 delivered", returned[3]], "its end")
+
+
+def test_mail_for_a_suspended_destination_says_so_and_offers_no_retry(
+    page: Page, rig: PageCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    message = relay(rig, "shop@example.org", [f"client@{PAUSED}"])
+    reason = f"because delivery to mx:{PAUSED} is suspended (by an operator)"
+    for query in ("state=waiting", f"q={message}"):
+        visit(page, rig, f"mail?{query}")
+        page.wait_text(f"[data-id='{message}'] .why", f"Waits {reason}.")
+    page.click(f"[data-id='{message}'] button")
+    page.wait_text("#message .groups", f"Waits {reason}.")
+    assert "Retry now" not in page.shown("#message-actions button")
+    assert main(["trace", message, "--config", str(rig.nodes[0].directory / "smtpraft.toml")]) == 0
+    assert f"<client@{PAUSED}>: waits {reason}" in capsys.readouterr().out
+
+
+def test_a_story_of_100_deferrals_begins_with_the_present_and_folds_equal_steps(page: Page, rig: PageCluster) -> None:
+    rig.relay.rule = by_recipient
+    message = relay(rig, "shop@example.org", ["ann@often.example"])
+    for count in range(1, 101):
+        until_blocking(lambda n=count: rig.ask(rig.nodes[2], f"/v1/queue/{message}")["attempts"] == n, "a deferral")
+        if count < 100:
+            rig.ask(rig.nodes[2], "/v1/queue/flush", {"ids": [message]})
+    visit(page, rig, f"mail?id={message}")
+    page.wait_text("#message .repeats", "100 times, last at")
+    assert page.shown("#message .steps b") == ["accepted", "deferred", "retried"]
+    (present,) = page.on_screen("#message .groups li")
+    assert re.fullmatch(rf"waitingann@often.exampleDeferred. Next attempt: .*\d{FULL}", present)
+
+
+def test_a_block_warns_that_a_relay_client_is_exempt(page: Page, rig: PageCluster) -> None:
+    for client, is_exempt in (("127.0.0.1", True), ("127.0.0.2", False)):
+        message = receive(rig, "eve@exempt.example", "bob@example.org", b"\r\n", client)
+        visit(page, rig, f"mail?id={message}")
+        page.wait_text("#message[open]", message)
+        page.click("#message-actions button", "Block…")
+        page.wait_text("#change[open]", "Block this sender")
+        assert ("That client is exempt" in page.text("#change-fields")) == is_exempt
+        page.click("#change-cancel")
+
+
+def test_the_headline_counts_all_116_messages_and_the_help_desk_retries_them(
+    page: Page, rig: PageCluster, helpdesk_token: str
+) -> None:
+    rig.relay.rule = replying(dot="451 4.3.0 the relay has a problem")
+    for number in range(116):
+        rig.send(rig.nodes[number % 3], f"client{number}@example.net")
+    page.wait_text("#tiles", "Waiting116")
+    page.wait_text("#verdict", "116 messages wait")
+    until_blocking(lambda: len(queued(rig, "state=deferred")) == 116, "all are deferred")
+    rig.relay.rule = replying()
+    with page.another_window() as desk:
+        log_in(desk, f"{url_of(rig.nodes[0])}#mail?state=waiting", helpdesk_token)
+        for count in (25, 50, 75, 100):
+            until_blocking(lambda count=count: len(listed(desk)) == count, f"{count} rows")
+            desk.click("#search-more")
+        until_blocking(lambda: len(listed(desk)) == 116, "all rows")
+        desk.click("#mail-select-all")
+        desk.click("#mail-actions button", "Retry 116")
+        confirm(desk, "Retry 116 messages?")
+        assert desk.text("#mail-outcome") == "116 messages retried."
+    until_blocking(lambda: not queued(rig), "all are delivered")
+
+
+def test_an_open_search_follows_its_mail_or_says_its_age(page: Page, rig: PageCluster) -> None:
+    rig.relay.rule = by_recipient
+    message = relay(rig, "shop@example.org", ["ann@open.example"])
+    wait_steps(rig, message, "deferred")
+    visit(page, rig, "mail?q=open.example")
+    page.wait_text("#result-rows .pill", "waiting")
+    rig.relay.rule = replying()
+    rig.ask(rig.nodes[0], "/v1/queue/flush", {"ids": [message]})
+    wait_steps(rig, message, "done")
+    page.wait("mailList.reloadAt < Infinity && (mailList.reloadAt = 0, true)")  # its pause is over
+    page.wait_text("#result-rows .pill", "delivered")
+    page.run("mailList.readAt -= LIST_OLD_MS")
+    page.wait_text("#search-status", "1 result. ")
+    page.wait_text("#search-status", " As of ")
+
+
+def test_back_closes_a_story_and_keeps_the_search(page: Page, rig: PageCluster) -> None:
+    message = receive(rig, "eve@back.example", "bob@example.org", SPAM + b"\r\n")
+    visit(page, rig, "mail?q=back.example")
+    page.click(f"[data-id='{message}'] input")
+    page.click(f"[data-id='{message}'] button")
+    page.wait_text("#message[open]", "Quarantined")
+    page.run("history.back()")
+    page.wait("!document.getElementById('message').open && location.hash === '#mail?q=back.example'")
+    assert page.count("#result-rows :checked") == 1
+    for _ in range(2):
+        page.click(f"[data-id='{message}'] button")
+        page.click("#message-close")
+        page.wait("location.hash === '#mail?q=back.example'")
+    page.run("history.back()")
+    page.wait("location.hash === '#status'")
+
+
+def test_a_destination_leads_to_its_mail(page: Page, rig: PageCluster) -> None:
+    rig.relay.rule = by_recipient
+    name = f"smtp://127.0.0.1:{rig.relay.port}"
+    both = relay(rig, "shop@example.org", [f"client@{PAUSED}", "ann@filter.example"])
+    direct = relay(rig, "shop@example.org", [f"client@{PAUSED}"])
+    relayed = relay(rig, f"shop@{PAUSED}", ["ann@filter.example"])
+    for message in (both, relayed):
+        wait_steps(rig, message, "deferred")
+    for link in ("b a", "[aria-label^='2 waiting']"):
+        visit(page, rig, "status")
+        page.click(f"[data-destination='mx:{PAUSED}'] {link}")
+        page.wait_text("#mail-conditions", f"Recipient @{PAUSED}")
+        page.wait("mailList.answer !== null")
+        assert listed(page)[:2] == [direct, both]
+        assert row(page, both) == ["waiting", f"client@{PAUSED}", "and 1 more"]
+
+    page.click("#mail-clear")
+    page.click("#filters summary")
+    page.enter("#search-form [name=destination]", PAUSED)
+    page.wait_text("#search-status", "2 messages")
+    assert listed(page) == [direct, both]
+    page.enter("#search-form [name=destination]", "smtp://nowhere")
+    page.wait_text("#search-status.wrong", "no destination is called")
+    page.click("#filters summary")
+
+    visit(page, rig, "status")
+    page.click(f"[data-destination='{name}'] [aria-label^='2 waiting']")
+    wait_actions(page, "Retry all 2…", "Hold all 2…", "Delete all 2…")
+    assert listed(page) == [relayed, both]
+    assert row(page, both) == ["waiting", "ann@filter.example", "and 1 more", FULL]
+    page.click("#mail-actions button", "Hold all")
+    confirm(page, "Hold 2 messages?")
+    assert queued(rig, "state=held") == [both, relayed]
+    page.complaints[:] = [text for text in page.complaints if "status of 400" not in text]

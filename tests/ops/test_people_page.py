@@ -155,7 +155,9 @@ def _find_and_change(tmp_path: Path, address: str) -> None:
         page.wait("!document.getElementById('user-rows').textContent.includes('ann@example.org')")
         _click(page, "Change password: bert@example.org")
         _fill(page, password="correct horse", again="correct horse")
-        _confirm(page)
+        _submit(page)
+        page.wait_text("#change-fields", "The password of bert@example.org is changed")
+        _close(page)
         _click(page, "Delete: phone of bert@example.org")
         _confirm(page)
         assert page.complaints == []

@@ -4,12 +4,13 @@ const DNS_POLL_MS = 700;
 const RECORD_TONES = { right: "good", missing: "bad", different: "bad", unknown: "warn" };
 let domainsTurn = 0;
 
+// `check` is "now", "1" unless the last check is recent, or "" for none.
 async function loadDomains(check) {
-  const mine = ++domainsTurn, answer = await talk(`/v1/domains${check ? "?check=1" : ""}`);
+  const mine = ++domainsTurn, answer = await talk(`/v1/domains${check ? `?check=${check}` : ""}`);
   if (mine !== domainsTurn) return;
   if (!answer.ok) { setText($("dns-status"), errorOf(answer)); return; }
   drawDomains(answer);
-  if (answer.checking && shownPanel === "settings/domains") setTimeout(() => loadDomains(false), DNS_POLL_MS);
+  if (answer.checking && shownPanel === "settings/domains") setTimeout(() => loadDomains(""), DNS_POLL_MS);
 }
 function drawDomains({ domains, has_more: hasMore, dns, checking }) {
   const { records = [], record_count: count = 0, problems = [], hints = [] } = dns || {};
@@ -30,8 +31,10 @@ const useOf = (domain) => (!domain.send_only ? `delivered to ${domain.destinatio
 const foldedUnlessOperator = (advice) => (may("operate") || !advice.length ? advice : [el("details", {}, el("summary", {}, "What an operator can do"), ...advice)]);
 
 function recordRow(record) {
-  const more = [record.advice ? el("p", {}, el("bdi", { dir: "ltr" }, ...withCode(record.advice))) : null, ...(record.state === "right" ? [] : record.values).map((value) => el("code", {}, value))];
-  return el("li", {}, el("span", {}, pill(RECORD_TONES[record.state], record.state)), el("div", {}, el("p", {}, el("b", {}, record.type), ` ${record.name} `, el("span", { class: "soft" }, record.purpose)), ...foldedUnlessOperator(more.filter(Boolean))));
+  const advice = record.advice ? [el("p", {}, el("bdi", { dir: "ltr" }, ...withCode(record.advice)))] : [];
+  const values = record.values.map((value) => copyable(value, `${record.type} ${record.name}`));
+  const more = record.state === "right" ? [...foldedUnlessOperator(advice), ...values] : foldedUnlessOperator([...advice, ...values]);
+  return el("li", {}, el("span", {}, pill(RECORD_TONES[record.state], record.state)), el("div", {}, el("p", {}, el("b", {}, record.type), ` ${record.name} `, el("span", { class: "soft" }, record.purpose)), ...more));
 }
 async function loadCertificates() {
   const answer = await talk("/v1/certificates");
@@ -46,8 +49,8 @@ function certificateRows(node) {
     return row(one.names.join(", "), left > 0 ? `${day(one.until)}, in ${span(left)}` : pill("bad", `expired on ${day(one.until)}`), source);
   });
 }
-function checkDomains() {
-  loadDomains(true);
+function checkDomains(check) {
+  loadDomains(check);
   loadCertificates();
 }
 function addDomain() {
@@ -63,9 +66,9 @@ function addDomain() {
       el("p", {}, `${answer.name} ${answer.unchanged ? "was there already" : "is added"}: ${answer.send_only ? "it only sends" : `its mail goes to ${answer.destination}`}. Publish the records that are not right yet.`), ...remarksOf(answer),
       el("ul", { class: "domain" }, ...(answer.dns?.records || []).filter((record) => record.domain).map(recordRow)), ...(answer.dns?.problems || []).map((text) => el("p", { class: "wrong" }, ...withCode(text))),
     ],
-    after: checkDomains,
+    after: () => checkDomains("now"),
   });
 }
 $("add-domain").addEventListener("click", addDomain);
-$("dns-check").addEventListener("click", checkDomains);
-panels["settings/domains"] = { show: checkDomains, follow: (view) => { $("add-domain").hidden = !view.revision; } };
+$("dns-check").addEventListener("click", () => checkDomains("now"));
+panels["settings/domains"] = { show: () => checkDomains("1"), follow: (view) => { $("add-domain").hidden = !view.revision; } };

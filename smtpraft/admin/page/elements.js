@@ -4,6 +4,8 @@
 
 const TYPING_MS = 250;
 const PLAIN = { autocomplete: "off", autocapitalize: "off", spellcheck: "false" };  // of a field for addresses
+// Not `type="email"`: the browser would refuse jörg@example.org.
+const ADDRESS_FIELD = { ...PLAIN, inputmode: "email", required: "" };
 
 const $ = (id) => document.getElementById(id);
 
@@ -42,6 +44,16 @@ const rowButton = (text, about, run) => button({ class: "quiet", "aria-label": `
 const pairs = (facts) => el("dl", { class: "kv" }, ...facts.filter((fact) => fact[1]).flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, value)]));
 // Shows what stands between backticks as code.
 const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? el("code", {}, part) : part));
+
+// The clipboard's API needs HTTPS or localhost. Elsewhere, the browser copies the selection.
+function copyable(text, about) {
+  const copy = async ({ target }) => {
+    getSelection().selectAllChildren(target.previousSibling);
+    const isCopied = await navigator.clipboard?.writeText(text).then(() => true, () => false) || document.execCommand("copy");
+    setText(target, isCopied ? "Copied" : "Selected");
+  };
+  return el("p", { class: "copyable" }, el("code", {}, text), button({ class: "quiet", "aria-label": `Copy ${about}: ${text}`, "aria-live": "polite" }, "Copy", copy));
+}
 
 // Screen readers announce every write to a live region, so write only changes.
 function setText(node, text) {
@@ -89,6 +101,15 @@ new MutationObserver(rescueFocus).observe(document.body, { subtree: true, childL
 function whenTyped(id, load) {
   let timer = 0;
   $(id).addEventListener("input", () => { clearTimeout(timer); timer = setTimeout(load, TYPING_MS); });
+}
+
+// ---- addresses as people paste them ----
+// Returns the address in `Ann <ann@example.org>`, or else the text itself. A quoted name or local part may have any character.
+const withoutName = (text) => /^(?:"(?:\\.|[^"\\])*"|[^"<@])*<([^<>]+)>\s*$/.exec(text)?.[1].trim() ?? text.trim();
+// Returns the addresses in a list. Commas, semicolons and lines separate them, and so do spaces outside of a name.
+function addresses(text) {
+  const entries = text.match(/(?:"(?:\\.|[^"\\\n])*"|[^\n,;])+/g) ?? [];
+  return entries.flatMap((entry) => withoutName(entry).match(/(?:"(?:\\.|[^"\\])*"|\S)+/g) ?? []);
 }
 
 // ---- number formatting ----

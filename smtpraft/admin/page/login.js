@@ -84,6 +84,14 @@ async function problemWith(given) {
     return answer.status === 401 ? NOT_ACCEPTED : errorOf({ ...found, status: answer.status });
   } catch { return "This node does not answer."; }
 }
+// Asks before anything is forgotten: the browser's own question about unsaved text would come too late.
+function askToLogOut() {
+  if (!isEdited()) { logOut(); return; }
+  askToChange({
+    title: "Log out?", note: "Your changes of the document are not saved, and will be lost.", button: "Discard them and log out",
+    run: () => ({ ok: true }), after: () => { startFrom(newest); logOut(); },
+  });
+}
 function logOut() {
   sessionStorage.clear();
   history.replaceState(null, "", location.pathname);  // a search names people
@@ -94,4 +102,4 @@ $("login-form").addEventListener("submit", (event) => { event.preventDefault(); 
 $("login").addEventListener("close", () => { if (!caller && !token) openLogin(); });  // there is nothing to see without a token
 $("log-in").addEventListener("click", openLogin);
 $("other-token").addEventListener("click", openLogin);
-$("log-out").addEventListener("click", logOut);
+$("log-out").addEventListener("click", askToLogOut);

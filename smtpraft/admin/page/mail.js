@@ -6,7 +6,7 @@ const RECENT_EVERY_MS = 10000;  // a search asks all nodes
 const MAIL_PAUSE_FACTOR = 10;  // a filter may read the whole queue: the pause is at least so many times as long as that
 const QUEUE_ROWS = 25;
 const QUARANTINE_COUNTED_QUEUE_MAX = 50000;  // counting reads the whole queue: beyond this size, only the open tab counts
-const QUEUE_RECIPIENTS = 20;  // among these, a row looks for the recipient to show
+const LIST_OLD_MS = 15000;  // a list that was not renewed for so long says when it was read
 // The states that /v1/queue can list, each with the state that includes it.
 const QUEUE_STATES = { waiting: "waiting", queued: "waiting", deferred: "waiting", held: "held", quarantined: "held", kept: "held", poison: "held" };
 const MAIL_TABS = { "": "All", waiting: "Waiting", held: "Held", quarantined: "Quarantined", returned: "Returned", refused: "Refused" };
@@ -16,11 +16,13 @@ const NO_MAIL = {
   held: ["No mail is held", "Mail that waits for a release appears here."],
   quarantined: ["The quarantine is empty", "Mail that a rule or filter has quarantined appears here."],
 };
-const CONDITION_NAMES = { sender: "Envelope sender", recipient: "Recipient", domain: "From or to", user: "Login", client: "Client", message_id: "Message-ID", since: "Since", until: "Until", state: "State" };
+const CONDITION_NAMES = { sender: "Envelope sender", recipient: "Recipient", domain: "From or to", user: "Login", client: "Client", destination: "Destination", message_id: "Message-ID", since: "Since", until: "Until", state: "State" };
+const DESTINATION_NEEDS_QUEUE = "Only waiting and held mail has a destination. Choose one of those states and empty the search box, or remove the destination.";
 const URL_CONDITIONS = ["message_id", "since", "until"];  // the form has no field for these
 
 // The list that is shown. `asked` is its URL's query, `text` that of the search box, and `filter` has the other conditions
 // but `state`, as /v1/queue names them. `totals` counts the queued mail that matches `filter`, by state.
+// `url` is its entry in the browser's history, once a story was opened from a row.
 let mailList = null;
 
 const waitingIn = (queue) => queue.queued + queue.deferred;
@@ -32,14 +34,18 @@ const conditionText = (name, value) => `${CONDITION_NAMES[name]} ${["since", "un
 const formConditions = () => Object.fromEntries([...new FormData($("search-form"))].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value));
 
 function showMail(query) {
+  if (isBackFromStory()) return;
   const form = $("search-form");
   for (const field of form.elements) if (field.name) field.value = query?.get(field.name) ?? "";
   for (const choice of form.querySelectorAll("select")) choice.selectedIndex = Math.max(0, choice.selectedIndex);
   startSearch(Object.fromEntries(URL_CONDITIONS.filter((name) => query?.get(name)).map((name) => [name, query.get(name)])));
-  if (query?.get("id")) openStory(query.get("id"));
+  if (query?.get("id")) openStory(query.get("id"), query.get("about"));
 }
 function startSearch(more = {}) {
-  const asked = { ...formConditions(), ...more }, { q: text = "", state = "", within, ...filter } = asked;
+  isAtClosedStory = false;
+  const asked = { ...formConditions(), ...more };
+  if (asked.destination && !asked.q) asked.state ??= "waiting";
+  const { q: text = "", state = "", within, ...filter } = asked;
   if (within) filter.since = Math.floor((last ? last.time : Date.now() / 1000) - within);
   mailList = { asked, text, state, filter, isQueue: !text && state in QUEUE_STATES, items: [], answer: null, totals: {}, chosen: new Set(), turn: 0 };
   setText($("mail-outcome"), "");
@@ -56,7 +62,7 @@ async function loadMailList(after = "") {
   const beside = after ? null : Promise.all([loadTotals(list), loadLogin(list)]);
   const answer = await (list.isQueue ? queuePage(list, after) : searchPage(list, after));
   if (!isCurrent()) return;
-  if (answer.ok) Object.assign(list, { answer, items: [...(after ? list.items : []), ...answer.items], hasMorePages: Boolean(after) });
+  if (answer.ok) Object.assign(list, { answer, items: [...(after ? list.items : []), ...answer.items], hasMorePages: Boolean(after), readAt: after ? list.readAt : Date.now() });
   list.error = answer.ok ? "" : errorOf(answer);
   drawMailList();
   await beside;
@@ -66,10 +72,11 @@ async function loadMailList(after = "") {
   list.reloadAt = performance.now() + Math.max(pauseMs, (performance.now() - began) * MAIL_PAUSE_FACTOR);
 }
 async function queuePage({ filter, state }, after) {
-  const answer = await talk(`/v1/queue?${new URLSearchParams({ ...filter, state, after, order: "newest", limit: QUEUE_ROWS, recipients: QUEUE_RECIPIENTS, details: 1, linearizable: 0 })}`);
-  return { ...answer, items: answer.messages?.map((message) => fromQueue(message, filter.recipient || filter.domain)) };
+  const answer = await talk(`/v1/queue?${new URLSearchParams({ ...filter, state, after, order: "newest", limit: QUEUE_ROWS, recipients: 0, details: 1, groups: 1, linearizable: 0 })}`);
+  return { ...answer, items: answer.messages?.map(fromQueue) };
 }
 async function searchPage({ filter, state, text }, after) {
+  if (filter.destination) return { ok: false, error: DESTINATION_NEEDS_QUEUE };
   const answer = await talk(`/v1/search?${new URLSearchParams({ q: text, ...withState(filter, state), after })}`);
   return { ...answer, items: await Promise.all((answer.results || []).map(withHoldReason)) };
 }
@@ -96,14 +103,14 @@ function totalOf(list, state) {
   if (hasFilter(list) || QUEUE_STATES[state] !== state) return list.totals[state];
   return last ? (state === "held" ? last.queue.held : waitingIn(last.queue)) : undefined;
 }
-// The queue and the recent mail renew themselves, but not under the hands of somebody who selects or reads on.
+// The queue, the recent mail and a search with queued mail renew themselves, but not under the hands of somebody who selects or reads on.
 async function renewMailList() {
-  const list = mailList, isLive = list && (list.isQueue || !Object.keys(list.asked).length);
+  const list = mailList, isLive = list && (list.isQueue || !Object.keys(list.asked).length || list.items.some(isQueued));
   if (isLive && performance.now() >= list.reloadAt && !list.chosen.size && !list.hasMorePages && !document.querySelector("dialog[open]")) await loadMailList();
 }
-// Takes a newer state of one message, from its story.
+// Takes a newer state of one message, from a story that is about the same recipients as its row.
 function replaceResult(result) {
-  const place = mailList.isQueue ? -1 : mailList.items.findIndex((one) => one.id === result.id);
+  const place = mailList.isQueue ? -1 : mailList.items.findIndex((one) => one.id === result.id && one.about === result.about);
   if (place >= 0) { mailList.items[place] = result; drawMailList(); }
 }
 
@@ -115,7 +122,7 @@ function drawMailList() {
   redraw("search-notes", searchNotes(answer ?? {}).map((text) => el("li", {}, text)));
   $("search-more").hidden = !next;
   $("results").hidden = !answer || (!items.length && Boolean(next));
-  const rows = items.map((mail, place) => mailRow(mail, { isSelectable: isSelectable(mail), open: () => openStoryOf(mailList.items[place]) }));
+  const rows = items.map((mail, place) => mailRow(mail, { listedState: list.state, isSelectable: isSelectable(mail), open: () => openStoryOf(mailList.items[place]) }));
   redraw("result-rows", rows.length || !answer ? rows : [emptyRow(MAIL_COLUMNS, ...noMailText(list))]);
   drawSelection();
 }
@@ -125,7 +132,7 @@ function drawMailHead() {
   const tabs = Object.entries({ ...MAIL_TABS, [state]: MAIL_TABS[state] ?? stateLabel(state) });
   redraw("mail-states", tabs.map(([name, label]) => {
     const count = name in QUEUE_STATES && totalOf(list, name);
-    return el("a", { href: mailUrl({ ...asked, state: name }), "aria-current": name === state ? "true" : null }, label, count ? el("b", {}, whole(count)) : null);
+    return el("a", { href: mailUrl({ ...asked, state: name, destination: name in QUEUE_STATES && asked.destination }), "aria-current": name === state ? "true" : null }, label, count ? el("b", {}, whole(count)) : null);
   }));
   redraw("mail-conditions", Object.entries(filter).map(([name, value]) => {
     const without = mailUrl({ ...asked, [name]: "", ...(name === "since" ? { within: "" } : {}) }), text = conditionText(name, value);
@@ -133,7 +140,8 @@ function drawMailHead() {
   }));
   $("mail-clear").hidden = !list.text && !hasFilter(list);
   $("search-status").className = list.error ? "wrong" : "soft";
-  if (list.error || list.answer) setText($("search-status"), list.error || countText(list));
+  if (list.error || list.answer) setText($("search-status"), list.error || countText(list) + ageText(list));
+  redraw("destination-names", (last?.destinations ?? []).map(({ name }) => el("option", { value: name })));
   drawMailActions();
 }
 function stateLabel(state) {
@@ -150,6 +158,7 @@ function countText(list) {
   const trying = last?.destinations.some((one) => one.suspended) ? "The nodes keep trying, except at suspended destinations." : "The nodes keep trying.";
   return `${messageCount(total)}${order}. ${QUEUE_STATES[list.state] === "held" ? "Held mail waits for a release." : trying}`;
 }
+const ageText = ({ readAt }) => (Date.now() - readAt > LIST_OLD_MS ? ` As of ${moment(readAt / 1000)}.` : "");
 function searchNotes({ unanswered = [], problems = [], gaps = [] }) {
   return [
     ...(unanswered.length ? [`No answer from ${unanswered.join(", ")}: mail that was refused there is missing.`] : []),

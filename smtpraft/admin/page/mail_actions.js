@@ -5,6 +5,7 @@
 // filters do not, such as an address in `From:`, which anybody can forge.
 
 const IDS_AT_ONCE = 10000;  // the API's limit
+const HELPDESK_IDS_AT_ONCE = 100;  // its limit for that role
 const LISTED_AT_ONCE = 1000;
 const MAIL_PREVIEWED = 50;
 const SKIPPED_AS = { quarantined: "quarantined", poison: "poison", disabled: "of a disabled login" };
@@ -15,13 +16,14 @@ const DELETE_NEEDS_UPGRADE = "Until the upgrade is finished, a message for which
 const MORE_THAN_CONFIRMED = "Stopped: this would now release more messages than were counted. Cancel, and begin again.";
 
 const isReleasable = (mail) => mail.state === "held" && mail.held_as !== "notifying";
+const isUntriable = (mail) => groupsOf(mail).some(cannotBeTried) && groupsOf(mail).every((group) => group.state !== "waiting" || cannotBeTried(group));
 const helpdeskMayRelease = (mail) => ["quarantined", "kept"].includes(mail.held_as) && !mail.is_user_disabled && !mail.on_hold;
 // By the name of the route. `state` is that of the mail that an action on all matches lists, and `allows` asks about one message.
 const MAIL_ACTIONS = {
   flush: {
     verb: "Retry", done: "retried", state: "waiting", others: "were already due, or no longer waiting",
-    allows: (mail) => may("helpdesk") && mail.state === "waiting",
-    note: "Delivery is tried again now, for all recipients that still wait.",
+    allows: (mail) => may("helpdesk") && mail.state === "waiting" && !isUntriable(mail),
+    note: "Delivery is tried again now, for all recipients that still wait, except at a suspended destination.",
   },
   hold: {
     verb: "Hold", done: "held", state: "waiting", others: "were held already, or had left the queue",
@@ -160,10 +162,12 @@ function askToChangeMail(name, { ids, count, filter, shown, after }) {
 // Sends the change in as many requests as it needs, and adds up their answers. It stops at the first that fails.
 async function changeMail(name, ids, { filter, isDryRun = false, progress = () => null }) {
   const sum = { ok: true, changed: 0, matched: 0, skipped: {} };
-  const listedWith = filter && Object.fromEntries(Object.entries(filter).map(([field, value]) => [field, ["since", "until"].includes(field) ? Number(value) : value]));
-  for (let at = 0; at < ids.length; at += IDS_AT_ONCE) {
+  const atOnce = may("operate") ? IDS_AT_ONCE : HELPDESK_IDS_AT_ONCE;
+  const conditions = Object.entries(filter ?? {}).filter(([field]) => field !== "destination");  // only a listing has that one
+  const listedWith = filter && Object.fromEntries(conditions.map(([field, value]) => [field, ["since", "until"].includes(field) ? Number(value) : value]));
+  for (let at = 0; at < ids.length; at += atOnce) {
     if (at) progress(at);
-    const answer = await talk(`/v1/queue/${name}`, { ids: ids.slice(at, at + IDS_AT_ONCE), listed_with: listedWith, dry_run: isDryRun });
+    const answer = await talk(`/v1/queue/${name}`, { ids: ids.slice(at, at + atOnce), listed_with: listedWith, dry_run: isDryRun });
     if (!answer.ok) return { ...answer, changed: sum.changed };
     sum.changed += answer.changed;
     sum.matched += answer.matched ?? 0;

@@ -63,7 +63,9 @@ const mailTo = (domain) => (domain ? { recipient: `@${domain}` } : {});
 
 function destinationRow({ name, down, suspended, next_try: nextTry, waiting, connections = 0, oldest_age_s: age, returned, reply }) {
   const domain = domainOfDestination(name);
-  const count = (number, state) => (number && domain ? el("a", { href: mailUrl({ state, ...mailTo(domain) }), "aria-label": `${number} ${state}: ${domain}` }, whole(number)) : number === undefined ? "–" : whole(number));
+  // Only queued mail has a destination, so returned mail is found by its domain or not at all.
+  const filters = { waiting: name === `mx:${domain}` ? mailTo(domain) : { destination: name }, returned: domain && mailTo(domain) };
+  const count = (number, state) => (number && filters[state] ? el("a", { href: mailUrl({ state, ...filters[state] }), "aria-label": `${number} ${state}: ${domain || name}` }, whole(number)) : number === undefined ? "–" : whole(number));
   const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null, reason = suspended || down || reply;
   return el("tr", { "data-destination": name },
     cell("", { class: "long name" }, el("span", {}, el("b", {}, domain ? el("a", { href: mailUrl(mailTo(domain)) }, isolated(name.slice("mx:".length))) : isolated(name)), " ", state)),

@@ -9,7 +9,9 @@ const PEOPLE_IN_PAGE = 25;
 // Runs a list that has numbered pages, and returns the function that loads it again. The URL has the search and the page.
 // `kind` begins the ids of its elements. `disabledBox` is the checkbox of the filter for disabled users, if it has one.
 function pagedList({ panel, path, kind, findId, disabledBox, nouns, rowsOf }) {
-  const pager = $(`${kind}-pager`), number = pager.querySelector("input");
+  const pager = $(`${kind}-pager`);
+  pager.append($("pager-parts").content.cloneNode(true));
+  const number = pager.querySelector("input");
   let page = 1, pageCount = 1, turn = 0;
 
   async function load() {
@@ -39,9 +41,15 @@ function pagedList({ panel, path, kind, findId, disabledBox, nouns, rowsOf }) {
     number.value = page = wanted;
     return load();
   }
+  // The pager stays in sight while the list scrolls. Another page opens at its beginning.
+  async function turnFromPager(wanted) {
+    await turnTo(wanted);
+    const hiddenPx = pager.getBoundingClientRect().bottom - pager.nextElementSibling.getBoundingClientRect().top;
+    if (hiddenPx > 0) scrollBy(0, -hiddenPx);
+  }
 
-  for (const one of pager.querySelectorAll("button")) one.addEventListener("click", () => turnTo(pageAfter(one)));
-  number.addEventListener("change", () => turnTo(withinPages(number.valueAsNumber)));
+  for (const one of pager.querySelectorAll("button")) one.addEventListener("click", () => turnFromPager(pageAfter(one)));
+  number.addEventListener("change", () => turnFromPager(withinPages(number.valueAsNumber)));
   disabledBox?.addEventListener("change", () => turnTo(1));
   whenTyped(findId, () => turnTo(1));
   panels[panel] = {
@@ -116,17 +124,22 @@ const twice = [
 const differ = { ok: false, error: "The two passwords are not the same." };
 
 function addUser() {
+  let hasPassword = false;
   change({
     title: "Add a user", note: "Without a password only app passwords log in.", button: "Add",
-    fields: [{ name: "name", label: "Address", type: "email", required: "", autocomplete: "off" }, ...twice],
-    run: ({ name, password, again }) => (password === again ? talk("/v1/users/add", { name, password }) : differ),
-    done: (answer) => [el("p", {}, "Done, on all nodes. In a mail program:"), ...mailProgram(answer, "the one you gave")],
+    fields: [{ name: "name", label: "Address", ...ADDRESS_FIELD }, ...twice],
+    run: ({ name, password, again }) => {
+      hasPassword = password !== "";
+      return password === again ? talk("/v1/users/add", { name, password }) : differ;
+    },
+    done: (answer) => [el("p", {}, "Done, on all nodes. In a mail program:"), ...mailProgram(answer, hasPassword ? "the one you gave" : "none yet: make an app password first, with “+ Add” in the user’s row")],
   });
 }
 function changePassword(user) {
   change({
     title: `Another password for ${user.name}`, note: "App passwords stay as they are.", button: "Change", fields: twice.map((field) => ({ ...field, required: "" })),
     run: ({ password, again }) => (password === again ? talk("/v1/users/password", { name: user.name, password }) : differ),
+    done: (answer) => [el("p", {}, `The password of ${answer.name} is changed, on all nodes.`)],
   });
 }
 function deleteUser(user) {
@@ -153,7 +166,7 @@ function deleteApp(user, app) {
 function grant(name) {
   change({
     title: name ? `Let ${name} send as` : "Grant an address", note: "@example.org stands for every address of that domain. The user gets no copy of its mail.", button: "Grant",
-    fields: [...(name ? [] : [{ name: "name", label: "User", required: "", autocomplete: "off" }]), { name: "address", label: "Address or @domain", required: "", autocomplete: "off" }],
+    fields: [...(name ? [] : [{ name: "name", label: "User", ...ADDRESS_FIELD }]), { name: "address", label: "Address or @domain", ...ADDRESS_FIELD }],
     run: (values) => talk("/v1/users/grant", { name, ...values }),
   });
 }
@@ -161,35 +174,41 @@ function revoke(user, address) {
   change({ title: `Revoke ${address}?`, note: `${user.name} loses this grant at once, in open sessions too.`, button: "Revoke", run: () => talk("/v1/users/revoke", { name: user.name, address }) });
 }
 
-const addresses = (text) => text.match(/(?:"(?:\\.|[^"\\\n])*"|[^\s,;])+/g) || [];  // a quoted local part may have spaces
 const to = { name: "targets", label: "Leads to (one address a line)", tag: "textarea", rows: 5, required: "" };
+const noTargets = { ok: false, error: "An alias must lead to at least one address." };
 function addAlias() {
   change({
     title: "Add an alias", note: "@example.org catches the unknown addresses of a domain. If it leads to another @domain, each address leads to the same name there.", button: "Add",
-    fields: [{ name: "name", label: "Address", required: "", autocomplete: "off" }, to],
-    run: ({ name, targets }) => talk("/v1/aliases/add", { name, targets: addresses(targets) }),
+    fields: [{ name: "name", label: "Address", ...ADDRESS_FIELD }, to],
+    run: ({ name, targets }) => (addresses(targets).length ? talk("/v1/aliases/put", { name, targets: addresses(targets), expected: [] }) : noTargets),
   });
 }
 function changeAlias({ name, targets: listed }) {
-  let expected = listed;
+  const send = aliasChange("put", name, listed, "Nothing was saved. If you press Change again, it leads to exactly the addresses in the field.");
   change({
     title: name, button: "Change", fields: [{ ...to, value: listed.join("\n") }],
-    run: async ({ targets }) => {
-      if (!addresses(targets).length) return { ok: false, error: "It must lead to somebody; or delete it." };
-      const answer = await talk("/v1/aliases/put", { name, targets: addresses(targets), expected });
-      if (answer.code !== "conflict") return answer;
-      const now = await talk(`/v1/aliases?limit=${ALIASES_SEARCHED}&match=${encodeURIComponent(name)}`);
-      const found = now.aliases?.find((one) => one.name === name);
-      if (!found && (!now.ok || now.next)) return answer;
-      expected = found?.targets ?? [];
-      showPeople();
-      const other = found ? `Somebody else has changed this alias meanwhile. It now leads to ${expected.join(", ")}.` : "Somebody else has deleted this alias meanwhile.";
-      return { ok: false, error: `${other}\nNothing was saved. If you press Change again, it leads to exactly the addresses in the field.` };
-    },
+    run: ({ targets }) => (addresses(targets).length ? send({ targets: addresses(targets) }) : noTargets),
   });
 }
-function deleteAlias(alias) {
-  change({ title: `Delete ${alias.name}?`, note: `It leads to ${alias.targets.join(", ")}.`, button: "Delete", run: () => talk("/v1/aliases/delete", { name: alias.name }) });
+function deleteAlias({ name, targets }) {
+  const send = aliasChange("delete", name, targets, "Nothing was deleted. If you press Delete again, it is deleted with these targets.");
+  change({ title: `Delete ${name}?`, note: `It leads to ${targets.join(", ")}.`, button: "Delete", run: () => send({}) });
+}
+// Returns a function that sends a change of an alias, which succeeds only while the alias has the targets that were shown.
+// After a conflict, the error shows the new targets with `advice`, and the next try expects those.
+function aliasChange(action, name, shownTargets, advice) {
+  let expected = shownTargets;
+  return async (fields) => {
+    const answer = await talk(`/v1/aliases/${action}`, { name, ...fields, expected });
+    if (answer.code !== "conflict") return answer;
+    const now = await talk(`/v1/aliases?limit=${ALIASES_SEARCHED}&match=${encodeURIComponent(name)}`);
+    const found = now.aliases?.find((one) => one.name === name);
+    if (!found && (!now.ok || now.next)) return answer;
+    expected = found?.targets ?? [];
+    showPeople();
+    if (found) return { ok: false, error: `Somebody else has changed this alias meanwhile. It now leads to ${expected.join(", ")}.\n${advice}` };
+    return { ok: false, error: `Somebody else has deleted this alias meanwhile.${action === "put" ? `\n${advice}` : ""}` };
+  };
 }
 
 $("add-user").addEventListener("click", addUser);

@@ -19,8 +19,9 @@ function listButtons(result) {
   const client = (list) => (may("operate") ? [{ list, entry: result.client, text: `The client ${result.client}` }] : []);
   const blocks = [...choicesOf("block:from", "From:", result.header_from), ...choicesOf("block", "Envelope sender", result.sender), ...client("block")];
   const allows = [...choicesOf("allow", "Envelope sender", result.sender), ...client("allow")];
+  const exempt = result.is_relay_client && `This message came from ${result.client}, which is in smtp.relay_networks. That client is exempt: a block does not stop its mail.`;
   return [
-    blocks.length ? button({}, "Block…", () => askToChoose("Block", BLOCK_NOTE, blocks)) : null,
+    blocks.length ? button({}, "Block…", () => askToChoose("Block", BLOCK_NOTE, blocks, exempt)) : null,
     may("operate") ? button({}, "Allow…", () => askToChoose("Allow", LIST_NOTES.allow, allows)) : null,
   ].filter(Boolean);
 }
@@ -29,12 +30,13 @@ function choicesOf(list, label, address) {
   const domain = address.slice(address.lastIndexOf("@"));
   return [{ list, entry: address, text: `${label} ${address}` }, { list, entry: domain, text: `${label} anybody ${domain}` }];
 }
-function askToChoose(verb, note, choices) {
+function askToChoose(verb, note, choices, warning = "") {
+  const warned = () => (warning ? [el("p", { class: "callout" }, warning)] : []);
   askToChange({
-    title: `${verb} this sender`, note, button: verb,
+    title: `${verb} this sender`, note, button: verb, shown: warned(),
     fields: [{ name: "choice", label: "Whom", options: choices.map(({ text }, place) => [place, text]) }, ...ENTRY_FIELDS],
     run: (values) => addEntry(choices[values.choice].list, choices[values.choice].entry, values),
-    done: (answer) => [el("p", {}, isolated(answer.entries[0]), ` is in the list ${answer.name}. You can take it out again under “Blocks and bans”.`), ...warningsOf(answer)],
+    done: (answer) => [el("p", {}, isolated(answer.entries[0]), ` is in the list ${answer.name}. You can take it out again under “Blocks and bans”.`), ...warned(), ...warningsOf(answer)],
   });
 }
 
@@ -77,17 +79,17 @@ function askToBlock() {
   askToChange({
     title: "Block a sender", note: BLOCK_NOTE, button: "Block",
     fields: [
-      { name: "entry", label: may("operate") ? "Address, @domain, .subdomains or network" : "Address or @domain", required: "", ...PLAIN },
+      { name: "entry", label: may("operate") ? "Address, @domain, .subdomains or network" : "Address or @domain", ...ADDRESS_FIELD },
       { name: "list", label: "Compare it with", options: Object.entries(BLOCK_LISTS).map(([name, text]) => [name, name === "block" && may("operate") ? `${text}, or the client’s address` : text]) }, ...ENTRY_FIELDS,
     ],
-    run: (values) => addEntry(values.list, values.entry.trim(), values), done: warningsOf, after: showLists,
+    run: (values) => addEntry(values.list, values.entry, values), done: warningsOf, after: showLists,
   });
 }
 function askToList(name) {
   askToChange({
     title: `Add to the list ${name}`, note: Object.hasOwn(LIST_NOTES, name) ? LIST_NOTES[name] : `It applies to the rules that name list:${name}.`, button: "Add",
-    fields: [{ name: "entry", label: "Address, @domain, .subdomains or network", required: "", ...PLAIN }, ...ENTRY_FIELDS],
-    run: (values) => addEntry(name, values.entry.trim(), values), done: warningsOf, after: showLists,
+    fields: [{ name: "entry", label: "Address, @domain, .subdomains or network", ...ADDRESS_FIELD }, ...ENTRY_FIELDS],
+    run: (values) => addEntry(name, values.entry, values), done: warningsOf, after: showLists,
   });
 }
 function askToUnlist(name, { entry, source }, verb) {

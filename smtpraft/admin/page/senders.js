@@ -17,7 +17,7 @@ function askToDisable(name, { done = () => [], after }) {
   askToChange({
     title: name ? `Disable ${name}?` : "Disable a login", button: "Disable",
     note: "Its password and app passwords stop working, its sessions end, and the waiting mail that it has sent is held.",
-    fields: name ? [] : [{ name: "name", label: "Login", required: "", ...PLAIN }],
+    fields: name ? [] : [{ name: "name", label: "Login", ...ADDRESS_FIELD }],
     run: (values) => talk("/v1/users/disable", { name, ...values }),
     done: (answer) => [...done(answer), ...warningsOf(answer)], after,
   });

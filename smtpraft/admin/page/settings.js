@@ -156,7 +156,11 @@ function askToGoBack(request, tried) {
   });
 }
 
-$("document-text").addEventListener("input", () => { wrongLines.clear(); drawEditor(); });  // the lines may have moved
+$("document-text").addEventListener("input", () => {
+  wrongLines.clear();  // the lines may have moved
+  if (!isEdited()) drawProblems("");
+  drawEditor();
+});
 $("document-text").addEventListener("scroll", scrollLineNumbers);
 $("document-review").addEventListener("click", () => review(base));
 $("document-discard").addEventListener("click", askToDiscard);

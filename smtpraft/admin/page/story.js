@@ -1,4 +1,5 @@
 // The dialog with one message's story and its actions. While it is open, the URL names it: `#mail?id=…`.
+// With `about=…`, the story is only that of this recipient or @domain.
 
 const STEP_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad", bounced: "bad", complained: "bad", unclear: "warn", held: "lead" };
 // The steps that a person can cause, each with its word in the record of changes.
@@ -6,20 +7,30 @@ const RECORDED_STEPS = { held: "held", released: "released", deleted: "deleted",
 const RECORDED_WITHIN_S = 10;  // between the record of a request and the step that it has caused
 const NOTIFICATION_STEP = /^(.*(?:notification|report) (?:is|about) )([0-9A-Z]{12})$/s;
 const LINKING_STEPS = ["accepted", "notified", "bounced", "complained", "unclear"];
-let story = null;  // the dialog's content: its key, the result, the changes that name it, and the header or source if read
+const PRESENT_STEPS = ["next", "waits"];  // the groups of recipients say that, above the steps
+const FOLDED_STEPS = ["deferred", "flushed"];
+let story = null;  // the dialog's content: its key, whom it is about, the result, the changes that name it, and the header or source if read
+let isAtClosedStory = false;  // the browser's history is at the entry of a story that was closed
 
 // A refusal has no queue id. Its time, node and first recipient name it.
 const storyKey = (mail) => mail.id ?? [mail.time, mail.node, mail.recipients[0] ?? ""].join("/");
 const isRefusalKey = (key) => key.includes("/");
 
 // A row of the queue has no steps, so its story must be asked for first.
-const openStoryOf = (mail) => openStory(storyKey(mail), mail.steps.length ? mail : null);
-
-function openStory(key, result = null) {
-  story = { key, result, changes: [], headers: null, source: null, turn: 0 };
-  history.replaceState(null, "", mailUrl({ ...mailList.asked, id: key }));
+function openStoryOf(mail) {
+  mailList.url = location.hash;
+  if (!isAtClosedStory) {  // Back closes the story
+    history.replaceState({ isBeforeStory: true }, "");
+    history.pushState(null, "", mailList.url);
+  }
+  openStory(storyKey(mail), mail.about, mail.steps.length ? mail : null);
+}
+function openStory(key, about, result = null) {
+  story = { key, about, result, changes: [], headers: null, source: null, turn: 0, isOverList: true };
+  isAtClosedStory = false;
+  history.replaceState(null, "", mailUrl({ ...mailList.asked, id: key, about }));
   setText($("message-title"), isRefusalKey(key) ? "A refusal" : `Message ${key.slice(0, 40)}`);
-  $("message-link").href = mailUrl({ id: key });
+  $("message-link").href = mailUrl({ id: key, about });
   setText($("message-status"), "");
   fill("message-actions", []);
   fill("message-body", [empty("Asking all nodes…")]);
@@ -27,13 +38,23 @@ function openStory(key, result = null) {
   if (result) drawStory();
   if (!result || result.id) loadStory();
 }
+// True if the URL has just gone from a story to the list behind it. That list keeps its pages and its selection.
+const isBackFromStory = () => Boolean(story?.isOverList) && mailList.url === location.hash;
+
 // The event fires late: by then, the URL may name another view, or another story may be open.
 $("message").addEventListener("close", () => {
+  story.isOverList = $("message").open;
   if ($("message").open || shownPanel !== "mail" || new URLSearchParams(location.hash.split("?")[1]).get("id") !== story.key) return;
-  history.replaceState(null, "", mailUrl(mailList.asked));
+  history.replaceState(null, "", mailList.url ?? mailUrl(mailList.asked));
+  isAtClosedStory = Boolean(mailList.url);
   if (document.activeElement !== document.body && !$("message").contains(document.activeElement)) return;
   const row = [...$("result-rows").rows].find((one) => one.dataset.id === story.key);
   (row?.querySelector(".when button") ?? $("mail-summary")).focus({ preventScroll: true });
+});
+// A closed story leaves the list's URL twice in the history. Back passes the second one.
+addEventListener("popstate", ({ state }) => {
+  if (isAtClosedStory && state?.isBeforeStory && location.hash === mailList.url) history.back();
+  isAtClosedStory = false;
 });
 
 // ---- loading ----
@@ -51,7 +72,7 @@ async function findRefusal(key) {
 }
 async function loadStory() {
   const mine = story, turn = ++mine.turn;
-  const answer = await (isRefusalKey(mine.key) ? findRefusal(mine.key) : findMessage(mine.key, mine.result?.about));
+  const answer = await (isRefusalKey(mine.key) ? findRefusal(mine.key) : findMessage(mine.key, mine.about));
   const wasChanged = may("operate") && answer.result?.steps.some((step) => step.index && step.what in RECORDED_STEPS);
   const record = wasChanged ? await talk(`/v1/changes?match=${answer.result.id}`) : {};
   if (mine !== story || turn !== mine.turn) return;
@@ -82,23 +103,54 @@ function drawStory() {
   const { result } = story, foreign = (text) => text && isolated(text);
   const more = result.recipient_count - result.recipients.length;
   const mailOf = (name, value) => value && el("a", { href: mailUrl({ [name]: value }), title: "List its mail" }, isolated(value));
+  const verdict = groupsOf(result).length && result.state !== "held" ? [] : [statePill(result), el("p", {}, isolated(whyHeld(result)))];
   redraw("message-body", [
-    el("div", { class: "verdict" }, statePill(result), el("p", {}, isolated(whyHeld(result)))),
+    el("div", { class: "verdict" }, ...verdict, scopeOf(result)),
+    el("ul", { class: "groups", "aria-label": "Recipients" }, ...groupsOf(result).map(groupItem)),
     pairs([
-      ["State and story of", foreign(result.about)], ["Refused by", foreign(result.rule)],
+      ["Refused by", foreign(result.rule)],
       ["Subject", foreign(result.subject)], ["From", foreign(result.is_bounce ? authorName(result) : result.header_from)], ["Envelope sender", !result.is_bounce && isolated(senderName(result))],
-      ["To", result.recipients.length && el("ul", {}, ...result.recipients.map((one) => el("li", {}, isolated(one))), more > 0 ? el("li", {}, `and ${whole(more)} more`) : null)],
+      ["To", (result.about || !groupsOf(result).length) && result.recipients.length && el("ul", {}, ...result.recipients.map((one) => el("li", {}, isolated(one))), more > 0 ? el("li", {}, `and ${whole(more)} more`) : null)],
       ["Message-ID", foreign(result.message_id)], ["Idempotency key", foreign(result.key)], ["Client", foreign([result.client, result.helo && `(${result.helo})`].filter(Boolean).join(" "))],
       ["Login", mailOf("user", result.user)], ["TLS", foreign(result.tls)], ["Sender checks", foreign(result.sender_checks)], ["Size", result.size_bytes && bytes(result.size_bytes)],
     ]),
     el("h3", {}, "Its story"),
-    el("ol", { class: "steps" }, ...result.steps.map((step) => el("li", { "data-tone": STEP_TONES[stepName(step)] },
-      el("span", { class: "soft" }, step.time ? shortMoment(step.time) : ""), el("b", { class: STEP_TONES[stepName(step)] }, RECORDED_STEPS[step.what] ?? stepName(step)),
-      el("span", {}, step.node ? el("span", { class: "node" }, `${step.node}: `) : null, ...stepText(step))))),
+    el("ol", { class: "steps" }, ...folded(result.steps.filter((step) => !PRESENT_STEPS.includes(step.what))).map(stepItem)),
     el("div", {}, ...storedParts()),
   ]);
   redraw("message-actions", [...listButtons(result), ...(isQueued(result) ? storyActions(result) : [])]);
   if ($("message").open && !document.activeElement.closest("dialog")) $("message-close").focus();
+}
+// Says whose state the story shows.
+function scopeOf({ id, about, recipient_count: count }) {
+  if (!id || count < 2) return null;
+  const all = `all ${whole(count)} recipients`;
+  if (!about) return el("p", { class: "scope soft" }, `State and story of ${all}`);
+  return el("p", { class: "scope soft" }, "State and story of ", isolated(about), " only. ", el("a", { href: mailUrl({ ...mailList.asked, id }) }, `Show ${all}`));
+}
+function groupItem(group) {
+  const { state, recipients, count, reply } = group, more = count - recipients.length;
+  const named = [recipients.join(", "), more > 0 && (recipients.length ? `and ${whole(more)} more` : counted(more, "recipient", "recipients"))].filter(Boolean);
+  return el("li", {}, el("span", {}, pill(STATE_TONES[state] || "", state)), el("div", {},
+    el("p", {}, el("b", {}, isolated(named.join(" ")))), el("p", { class: "why" }, isolated(whyWaiting(group))),
+    reply && story.result.held_as !== "quarantined" ? el("p", { class: "soft" }, isolated(reply)) : null));
+}
+// Within a run of deferrals and retries, equal steps become one, with their `count` and the time of the last.
+function folded(steps) {
+  const shown = [], run = new Map();
+  for (const step of steps) {
+    if (!FOLDED_STEPS.includes(step.what)) run.clear();
+    const key = JSON.stringify([step.what, step.node, step.text, authorOfStep(step)]);
+    if (!run.has(key)) shown.push(run.set(key, { ...step, count: 0 }).get(key));
+    Object.assign(run.get(key), { count: run.get(key).count + 1, lastTime: step.time });
+  }
+  return shown;
+}
+function stepItem(step) {
+  const tone = STEP_TONES[stepName(step)], repeats = step.count > 1 ? el("small", { class: "repeats" }, ` ${whole(step.count)} times, last at ${shortMoment(step.lastTime)}`) : null;
+  return el("li", { "data-tone": tone },
+    el("span", { class: "soft" }, step.time ? shortMoment(step.time) : ""), el("b", { class: tone }, RECORDED_STEPS[step.what] ?? stepName(step)),
+    el("span", {}, step.node ? el("span", { class: "node" }, `${step.node}: `) : null, ...stepText(step), repeats));
 }
 function stepText(step) {
   const author = authorOfStep(step);
@@ -139,14 +191,16 @@ function storyActions(result) {
   const { id } = result, allows = (name) => MAIL_ACTIONS[name].allows(result), primary = { class: "primary" };
   const atOnce = (text, name, done, attributes = {}) => button(attributes, text, async () => {
     const mine = story, answer = await talk(`/v1/queue/${name}`, { ids: [id] });
-    if (mine === story) afterStoryAction(!answer.ok ? errorOf(answer) : answer.changed ? done : "Nothing changed: its state is another by now.");
+    const unchanged = name === "flush" ? "Nothing changed: it is due already, or no longer waits." : "Nothing changed: its state is another by now.";
+    const outcome = !answer.ok ? errorOf(answer) : answer.changed ? done : unchanged;
+    if (mine === story && $("message").open) afterStoryAction(outcome); else reportMail(`${id}: ${outcome}`, answer.changed ? "good" : "bad");
   });
   const confirmed = (text, name, attributes = {}) => button(attributes, text, () => askToChangeMail(name, { ids: [id], count: 1, shown: aboutMessages(name, [result]), after: afterStoryAction }));
   return [
     allows("delete") && confirmed("Delete…", "delete", { class: "wrong" }),
-    allows("hold") && (result.state === "held" ? confirmed("Hold…", "hold") : atOnce("Hold", "hold", "Held.")),
-    allows("flush") && atOnce("Retry now", "flush", "It is tried again now.", primary),
-    allows("release") && (result.is_user_disabled ? confirmed("Release…", "release") : atOnce("Release", "release", "Released.", primary)),
+    allows("hold") && (result.state === "held" ? confirmed("Hold…", "hold") : atOnce("Hold", "hold", result.about ? "Held, for all recipients that still wait." : "Held.")),
+    allows("flush") && atOnce("Retry now", "flush", groupsOf(result).some(cannotBeTried) ? "It is tried again now, except at a suspended destination." : "It is tried again now.", primary),
+    allows("release") && (result.is_user_disabled ? confirmed("Release…", "release") : atOnce("Release", "release", result.about ? "Released, for all recipients." : "Released.", primary)),
     may("helpdesk") && isReleasable(result) && !allows("release") && el("span", { class: "soft" }, "Only an operator can release it."),
   ].filter(Boolean);
 }

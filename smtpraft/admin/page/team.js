@@ -2,6 +2,7 @@
 
 const TEAM_EVERY_MS = 10000;
 const LIST_IN_CHANGE_CHARS_MAX = 160;  // a longer list is folded
+const NO_CHANGE_MATCHES = ["None with this text", "In a long list, such as that of an import, only a whole address or queue id is found."];
 let tokensTurn = 0;
 let record = null;  // the changes that are shown, and where the next page begins
 
@@ -45,7 +46,7 @@ async function continueChanges() {
   Object.assign(mine, { events: [...mine.events, ...answer.events], next: answer.next, pages: mine.pages + 1 });
   $("changes-more").hidden = !mine.next;
   const unfolded = new Set([...$("change-rows").querySelectorAll("details[open]")].map((list) => list.dataset.key));
-  redraw("change-rows", mine.events.length ? mine.events.map((change) => changeRow(change, unfolded)) : [emptyRow(4, mine.match ? "None with this text" : "Nothing has been changed yet")]);
+  redraw("change-rows", mine.events.length ? mine.events.map((change) => changeRow(change, unfolded)) : [emptyRow(4, ...(mine.match ? NO_CHANGE_MATCHES : ["Nothing has been changed yet"]))]);
 }
 function changeRow({ time, author, sudo_user, text, count, result, node }, unfolded) {
   const { head, list } = splitOffList(text, LIST_IN_CHANGE_CHARS_MAX), key = `${node} ${time}`;
