@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Sequence
 from itertools import pairwise
-from statistics import median
 from string import Template
 from typing import Final, cast
 
@@ -111,12 +110,12 @@ def _commands_s() -> float:
 
 
 def _idle_share(site: Site) -> float:
-    """Return the share of a core that the idle nodes take: the median of short samples, to leave out late work."""
+    """Return the share of a core that the idle nodes take: the least of some samples, to leave out late work."""
     samples = [_settled_nodes_s(site)]
     for _ in range(IDLE_SAMPLES):
         time.sleep(IDLE_SAMPLE_S)
         samples.append(_nodes_s(site))
-    return median(later - earlier for earlier, later in pairwise(samples)) / IDLE_SAMPLE_S
+    return min(later - earlier for earlier, later in pairwise(samples)) / IDLE_SAMPLE_S
 
 
 def _settled_nodes_s(site: Site) -> float:
