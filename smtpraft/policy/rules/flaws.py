@@ -7,7 +7,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Final, NamedTuple
+
+import msgspec
 
 from smtpraft.config import RuleSettings
 from smtpraft.policy.rules.expressions import Expression, TableRoom
@@ -37,8 +41,23 @@ class RuleFlaw(NamedTuple):
         return f"smtp.rules: rule #{self.number}: {self.text}"
 
 
-def rule_flaws(table: Sequence[RuleSettings]) -> Iterator[RuleFlaw]:
-    """Yield the flaws of a valid table. It is slow with many rules: call it on a thread."""
+@dataclass(frozen=True, slots=True)
+class _HashableTable:
+    encoded: bytes
+    rules: Sequence[RuleSettings] = field(compare=False)
+
+
+def rule_flaws(table: Sequence[RuleSettings]) -> Sequence[RuleFlaw]:
+    """Return the flaws of a valid table. It is slow with many rules: call it on a thread."""
+    return _cached_flaws(_HashableTable(msgspec.msgpack.encode(table), table))
+
+
+@lru_cache(maxsize=2)  # each change of any setting asks about the running table and the new one
+def _cached_flaws(table: _HashableTable) -> tuple[RuleFlaw, ...]:
+    return tuple(_flaws(table.rules))
+
+
+def _flaws(table: Sequence[RuleSettings]) -> Iterator[RuleFlaw]:
     room = TableRoom()
     rules = [parse_rule(settings, number, room) for number, settings in enumerate(table, 1)]
     removals = [each for rule in rules for each in rule.patterns.get("remove_headers", ())]

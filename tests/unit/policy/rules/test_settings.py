@@ -214,3 +214,11 @@ def test_a_reload_compiles_the_table_while_it_prepares(tmp_path: Path) -> None:
 def test_the_rules_of_the_manual_are_valid() -> None:
     text = "".join(re.findall(r"(?s)```toml\n(.*?)```", (ROOT / "docs/rules.md").read_text()))
     assert len(rules_of(CHECKS_SENDERS + text)) == text.count("[[rules]]") > 0
+
+
+def test_the_flaws_of_an_unchanged_table_are_found_once() -> None:
+    text = '[[rules]]\nrefuse = "550 5.7.1 no"\n'
+    flaws = rule_flaws(rules_of(text))
+    assert [flaw.number for flaw in flaws] == [1]
+    assert not rule_flaws(rules_of(text + 'sender = "ann@example.org"\n'))
+    assert rule_flaws(rules_of(text)) is flaws
