@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.cli.parser import build_parser
-from smtpraft.cli.parser.notes import EXIT_STATUSES, FINDING_THE_NODE, SOCKET_ONLY, Block, Heading, Table, notes_on
+from smtpraft.cli.parser.notes import EXIT_STATUSES, FINDING_THE_NODE, SOCKET_ONLY, Block, Heading, NoteTable, notes_on
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.cli.reference.grammar import Option, Subcommand, connection_options, read, walk
 
@@ -92,7 +92,7 @@ def _blocks(blocks: Iterable[Block], depth: int) -> Iterator[str]:
         match block:
             case Heading(text):
                 yield f"{'#' * depth} {text}"
-            case Table(head, rows):
+            case NoteTable(head, rows):
                 first, *others = (f"| {_text(left)} | {_text(right)} |" for left, right in (head, *rows.items()))
                 yield "\n".join([first, "|---|---|", *others])
             case _:

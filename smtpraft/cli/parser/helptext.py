@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from smtpraft.cli.parser.notes import FINDING_THE_NODE, SOCKET_ONLY, Block, Heading, Table, notes_on
+from smtpraft.cli.parser.notes import FINDING_THE_NODE, SOCKET_ONLY, Block, Heading, NoteTable, notes_on
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.cli.reference.grammar import CONNECTION, CONNECTION_DETAILS, Option, Subcommand, connection_options, walk
 
@@ -150,7 +150,7 @@ def _blocks(blocks: Iterable[Block]) -> Iterator[list[str]]:
         match block:
             case Heading(text):
                 yield [text.upper()]
-            case Table(head, rows):
+            case NoteTable(head, rows):
                 title = f"{head[0]} / {head[1]}".replace("`", "")
                 yield _table(title, [(name.replace("`", ""), text) for name, text in rows.items()])
             case _:

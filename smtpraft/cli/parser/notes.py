@@ -17,19 +17,19 @@ class Heading(NamedTuple):
     text: str
 
 
-class Table(NamedTuple):
+class NoteTable(NamedTuple):
     """A table of two columns."""
 
     head: tuple[str, str]
     rows: Mapping[str, str]
 
 
-Block = str | Heading | Table
+Block = str | Heading | NoteTable
 
 FINDING_THE_NODE: Final[Sequence[Block]] = (
     "A command finds its node in the first of these ways that applies. Most commands use the first endpoint that can "
     "answer.",
-    Table(
+    NoteTable(
         ("Way", "The command uses"),
         {
             "the option `--endpoints`, or `SMTPRAFT_ENDPOINTS`": "a comma-separated list of `HOST:PORT`, `PORT`, "
@@ -44,7 +44,7 @@ SOCKET_ONLY: Final[Sequence[Block]] = (
     Heading("What the admin token cannot do"),
     "These actions give access to secrets or files, or can run code. So the admin token is not enough for them. They "
     "need the Unix socket: run them as root on a node.",
-    Table(
+    NoteTable(
         ("Action", "Which"),
         {
             "commands": "`secret`, `token add`, `dkim import`, `member invite`, `member move`, `backup`, `copies`, "
@@ -58,7 +58,7 @@ SOCKET_ONLY: Final[Sequence[Block]] = (
     "The restriction also applies to a `config undo` or a dry run that includes such a change, and to an admin port on "
     "a loopback address that needs no token.",
 )
-EXIT_STATUSES: Final = Table(
+EXIT_STATUSES: Final = NoteTable(
     ("Status", "When"),
     {
         "0": "the command succeeded, or the node shut down on request",
@@ -93,7 +93,7 @@ _SERVE: Final[Sequence[Block]] = (
     "`cluster.peers`. It waits for all nodes, because a node with an empty data directory cannot tell whether it is "
     "new or has lost its data. Meanwhile the nodes defer mail, and their logs name the nodes that are missing. Start "
     "the nodes in any order.",
-    Table(
+    NoteTable(
         ("At the start, if", "The node"),
         {
             "the clock shows a year before 2026": "exits with 69",
@@ -130,7 +130,7 @@ _RELOAD: Final[Sequence[Block]] = (
 _SENDMAIL: Final[Sequence[Block]] = (
     "`sendmail` submits mail by SMTP; `smtpraft help manual relay` has the guide. On a node, it can send to other "
     'domains only while `smtp.relay_networks` has `"127.0.0.0/8"` and `"::1/128"`.',
-    Table(
+    NoteTable(
         ("Exit status", "When"),
         {
             "64 or 65": "the command line, the message or the sender is wrong, or no recipient is valid",
@@ -170,7 +170,7 @@ _SENDMAIL: Final[Sequence[Block]] = (
 _STATUS: Final[Sequence[Block]] = (
     "A `-` is a value that does not apply, or is unknown. Some values are known only for the nodes that you ask "
     "directly, with `--endpoints`. `smtpraft help manual index` defines the terms.",
-    Table(
+    NoteTable(
         ("Column", "Meaning"),
         {
             "`ROLE`": "`unreachable` or `silent` if the member does not answer. `joining` if it is not a member yet; "
@@ -188,7 +188,7 @@ _STATUS: Final[Sequence[Block]] = (
     "`smtpraft help manual troubleshooting` explains them. A trouble does not change the exit status.",
     "With `-w json`, each endpoint has `status` and `health`. `health` is that node's answer to `GET /v1/troubles`, or "
     "`null` if it gives none.",
-    Table(
+    NoteTable(
         ("Field of `health`", "Meaning"),
         {
             "`level`": "`ok`, `warning` or `critical`. Programs should test this field",
@@ -203,7 +203,7 @@ _STATUS: Final[Sequence[Block]] = (
 _CHECK_SETUP: Final[Sequence[Block]] = (
     "It runs those checks below that apply to your settings. `-w json` prints a list of `findings`, each with "
     "`status`, `topic` and `text`.",
-    Table(
+    NoteTable(
         ("Topic for all nodes", "Checks that"),
         {
             "`cluster`, `settings`, `clocks`": "the nodes run, their settings agree, and their clocks are within 5 s",
@@ -214,7 +214,7 @@ _CHECK_SETUP: Final[Sequence[Block]] = (
             "its ports must be free",
         },
     ),
-    Table(
+    NoteTable(
         ("Topic for this node", "Checks that"),
         {
             "`config`": "the configuration is valid, and the service's user can read every file",
@@ -234,7 +234,7 @@ _CHECK_SETUP: Final[Sequence[Block]] = (
     "that only Dovecot knows, add `--to ADDRESS`. At a relay, its test recipient is a postmaster address.",
 )
 _CHECK_CERT: Final[Sequence[Block]] = (
-    Table(
+    NoteTable(
         ("Result", "When"),
         {
             "warning": "A certificate expires within 21 days, and is in the last quarter of its lifetime. Or the chain "
@@ -251,7 +251,7 @@ _MEMBER: Final[Sequence[Block]] = (
     "for `member move`. The leader makes one change at a time. If the cluster could not survive a node's failure after "
     "the change, the leader demands `--force`. It never makes a change that would stop the cluster. If a command says "
     "`outcome unknown`, check `member list` before you try again.",
-    Table(
+    NoteTable(
         ("Exit status", "Why the change was refused"),
         {
             "1": "There is nothing to do, or the change needs `--force`.",

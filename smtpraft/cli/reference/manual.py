@@ -9,7 +9,7 @@ from typing import Final
 from smtpraft._version import __version__
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.helptext import HTML_MANUAL
-from smtpraft.cli.parser.notes import EXIT_STATUSES, FINDING_THE_NODE, SOCKET_ONLY, Block, Heading, Table, notes_on
+from smtpraft.cli.parser.notes import EXIT_STATUSES, FINDING_THE_NODE, SOCKET_ONLY, Block, Heading, NoteTable, notes_on
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.cli.reference.grammar import (
     CONNECTION_DETAILS,
@@ -86,7 +86,7 @@ def _blocks(blocks: Iterable[Block]) -> Iterator[str]:
         match block:
             case Heading(text):
                 yield from (".PP", _bold(text))
-            case Table(head, rows):
+            case NoteTable(head, rows):
                 yield from (".PP", _plain(f"{head[0]} / {head[1]}:"), *_rows(rows.items()))
             case _:
                 yield from (".PP", _plain(block))
