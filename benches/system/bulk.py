@@ -98,7 +98,7 @@ def measure_archives(plan: BenchPlan) -> None:
 
 def measure_imports(plan: BenchPlan) -> None:
     """Fill each table to its limit, once. `first` and `last` are the nodes' CPU time for a row of a tenth of them."""
-    count = plan.count(KEPT_RECORDS_MAX, 2000)
+    count = plan.count(KEPT_RECORDS_MAX, 10_000)  # a tenth must take several ticks of the CPU clock
     warm, tenth = count // 200, count // 10
     parts = [range(warm), range(warm, warm + tenth), range(warm + tenth, count - tenth), range(count - tenth, count)]
     with plan.temp_dir("imports") as place, _cluster(place, {}) as cluster:
