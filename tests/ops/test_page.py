@@ -818,9 +818,9 @@ def test_a_domain_is_added_and_its_revision_is_shown_and_undone(
     page.follow("Settings")
     page.wait_text("#domain-list", "example.org")
     assert "hacked" not in page.text("[data-view=settings], [data-kind=change], [data-kind=config]")
-    assert page.shown("main button, main nav a") == ["Check again"]
+    assert set(page.shown("main button, main nav a")) == {"Check again", "Copy"}
     page.wait_text("#domain-list summary", "What an operator can do")
-    assert page.shown("main code") == []
+    assert page.shown("main code:not(li:has(.pill.good) .copyable code)") == []
 
 
 def test_of_two_who_edit_the_document_the_second_is_told_and_keeps_the_text(
