@@ -818,7 +818,7 @@ def test_a_domain_is_added_and_its_revision_is_shown_and_undone(
     page.follow("Settings")
     page.wait_text("#domain-list", "example.org")
     assert "hacked" not in page.text("[data-view=settings], [data-kind=change], [data-kind=config]")
-    assert set(page.shown("main button, main nav a")) == {"Check again", "Copy"}
+    assert page.shown("main button:not(.copyable button), main nav a") == ["Check again"]
     page.wait_text("#domain-list summary", "What an operator can do")
     assert page.shown("main code:not(li:has(.pill.good) .copyable code)") == []
 

@@ -10,7 +10,7 @@ from tests.rig.parts.spool import outcomes_command
 from tests.rig.reports import bounce, group
 
 from .cluster import Cluster
-from .test_reports import BOB, CAY, come_back, delivered
+from .late_reports import BOB, CAY, come_back, delivered
 
 
 async def groups(cluster: Cluster, **wanted: str) -> list[tuple[str, list[str], int, str | None]]:

@@ -6,42 +6,20 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.admin.tracing.steps import story_steps
-from smtpraft.protocols.mail.reports import read_report
 from smtpraft.spool import commands
 from smtpraft.spool.history.reports import failed_address
 from smtpraft.spool.types import (
     Envelope,
-    HeaderSummary,
-    MailReport,
     MessageId,
     Provenance,
     ReportedMessage,
     id_of_number,
     index_of,
-    number_of,
 )
 from tests.rig.reports import AUTOMATIC_REPLY, bounce, complaint, group
 
 from .cluster import Cluster, Member
-
-ANN, BOB, CAY, ARCHIVE = "ann@example.org", "bob@far.example", "cay@far.example", "archive@secret.example"
-
-
-def delivered(cluster: Cluster, *recipients: str) -> tuple[MessageId, ReportedMessage]:
-    copies = tuple(at for at, each in enumerate(recipients) if each == ARCHIVE)
-    message = cluster.accept(*recipients, auth=ANN, provenance=Provenance((), copies), summary=HeaderSummary(key="k"))
-    original = ReportedMessage(number_of(message), cluster.journal.stamp // 1000, ANN)
-    for ordinal in range(len(recipients)):
-        cluster.report(message, "delivered", ordinal=ordinal)
-    return message, original
-
-
-def reports_in(text: bytes, original: ReportedMessage) -> tuple[MailReport, ...]:
-    return tuple(MailReport(original, *finding) for finding in read_report([text]).findings)
-
-
-def come_back(cluster: Cluster, original: ReportedMessage, text: bytes) -> MessageId:
-    return cluster.accept(ANN, sender="", reports=reports_in(text, original))
+from .late_reports import ANN, ARCHIVE, BOB, CAY, come_back, delivered, reports_in
 
 
 async def feed_after(member: Member, report: MessageId) -> list[tuple[object, ...]]:
