@@ -33,6 +33,7 @@ WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
 GATHER_S: Final = 0.05  # lines are batched this long, except errors and the first warning of a burst
 BUSY_GATHER_S: Final = 0.2  # after a batch of `BUSY_LINES`: each batch takes the GIL from the event loop
 BUSY_LINES: Final = 16
+BATCH_BYTES: Final = WAITING_BYTES_MAX // 8  # a batch of this size waits no longer, so that waiting drops no line
 DRAIN_S: Final = 2.0
 EVENT_BYTES: Final = 600  # the estimated size of a message event that is not formatted yet
 _QUIET: Final = ("asyncio", "aiohttp", "mail.log")  # libraries, which log only warnings and errors
@@ -136,6 +137,8 @@ class BackgroundHandler(logging.Handler):
                 return
             self._waiting.append(what)
             self._waiting_bytes += size
+            if self._waiting_bytes - size < BATCH_BYTES <= self._waiting_bytes:
+                self._urgent.set()
             if len(self._waiting) > 1:
                 return
         self._some.set()

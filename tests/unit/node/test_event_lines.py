@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import select
 import threading
 
 from smtpraft.node import logs
@@ -45,6 +46,21 @@ def test_a_single_line_is_written_without_another_to_push_it():
     finally:
         handler.close()
         os.close(reading)
+        os.close(writing)
+
+
+def test_a_burst_is_written_before_it_fills_the_buffer(monkeypatch):
+    monkeypatch.setattr(logs, "GATHER_S", 3600)
+    reading, writing = os.pipe()
+    handler = BackgroundHandler(writing)
+    handler.setFormatter(TextFormatter())
+    try:
+        for number in range(1, logs.WAITING_BYTES_MAX // logs.EVENT_BYTES // 2):
+            handler.take_event(AREA, letter(number))
+        assert select.select([reading], [], [], 20)[0]
+    finally:
+        os.close(reading)
+        handler.close()
         os.close(writing)
 
 
