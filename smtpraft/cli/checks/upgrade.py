@@ -70,6 +70,8 @@ def steps_for_settings(loaded: Loaded) -> Iterator[str]:
         yield "the nodes accept unknown addresses for your smtp:// mail store; set smtp.recipients to known"
     if any(rule.copy_to for rule in smtp.rules):
         yield "check that each address in a rule's copy_to takes mail; refused copies wait until they expire"
+    if routes.has_mx and delivery.connections_per_route == 8:  # it was the default, and had no effect on `mx:`
+        yield "delivery.connections_per_route = 8 gives the whole cluster 8 connections to a provider; remove it for 20"
     if routes.has_mx and not delivery.private_destinations:
         for address in filter(is_reserved, delivery.source_address):
             yield f"delivery.source_address {address} is private; remove it, unless you have chosen it for NAT"

@@ -38,6 +38,9 @@ def loaded(directory: Path, toml: str) -> Loaded:
         (f"{RELAY}\n{ACME}\nsmtp.hide_client_address = false", []),
         (f'{MX}\ndelivery.source_address = ["10.0.0.1"]', ["10.0.0.1 is private"]),
         (f'{RELAY}\ndelivery.source_address = ["10.0.0.1"]', []),
+        (f"{MX}\ndelivery.connections_per_route = 8", ["connections_per_route"]),
+        (f"{MX}\ndelivery.connections_per_route = 4", []),
+        (f"{RELAY}\ndelivery.connections_per_route = 8", []),
     ],
 )
 def test_only_the_steps_that_concern_the_settings_are_named(tmp_path: Path, toml: str, expected: list[str]) -> None:
