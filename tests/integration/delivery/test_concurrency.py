@@ -190,3 +190,25 @@ async def test_a_server_that_says_432_in_every_session_defers_the_mail(rig: Deli
         for info in [rig.queue.accept([f"u{number}@example.org"]) for number in range(10)]:
             await tried(rig, info)
     assert len(sink.sessions) == 5
+
+
+@pytest.mark.parametrize("count", [1, 12])
+async def test_a_421_about_one_sender_leaves_the_others_their_connections(rig: DeliveryRig, count: int) -> None:
+    sink = Sink(lambda at, said: "421 4.7.0 slow down" if "busy@" in said else OK, delay_s={"dot": 1.0})
+    async with sink, rig.deliver(("*", sink.url), connections_per_route=4, **LATER):
+        await send(rig, 4)
+        infos = [rig.queue.accept(["u@example.org"], sender="busy@example.net") for _ in range(count)]
+        for _ in range(20):
+            rig.queue.accept(["u@example.org"])
+        await sink.wait_received(12)
+        assert sink.open_sessions == 4
+        assert [(await tried(rig, info))[0].attempts for info in infos] == [1] * count
+
+
+async def test_a_server_that_says_421_in_every_session_gets_few_sessions(rig: DeliveryRig) -> None:
+    sink = Sink(lambda at, said: "421 4.7.0 too many connections" if at == "mail" else OK, delay_s={"mail": 0.1})
+    async with sink, rig.deliver(("*", sink.url), **LATER):
+        for number in range(100):
+            rig.queue.accept(["u@example.org"], sender=f"s{number}@example.net")
+        await asyncio.sleep(10)
+    assert len(sink.sessions) <= 35  # a few for each message until the server counts as down, then only probes
