@@ -616,6 +616,9 @@ def test_a_destination_leads_to_its_mail(page: Page, rig: PageCluster) -> None:
     wait_actions(page, "Retry all 2…", "Hold all 2…", "Delete all 2…")
     assert listed(page) == [relayed, both]
     assert row(page, both) == ["waiting", "ann@filter.example", "and 1 more", FULL]
+    page.click("#mail-actions button", "Delete all")
+    page.wait_text("#change-note", "also for recipients that wait for another destination")
+    page.click("#change-cancel")
     page.click("#mail-actions button", "Hold all")
     confirm(page, "Hold 2 messages?")
     assert queued(rig, "state=held") == [both, relayed]

@@ -12,6 +12,7 @@ const SKIPPED_AS = { quarantined: "quarantined", poison: "poison", disabled: "of
 const HOLD_OF_HELD_MAIL = "Quarantined and kept mail stays so, and expires as before. The help desk can no longer release it.";
 const DELETE_OF_RECIPIENTS = "Only the recipients that match are deleted: a message stays for its other recipients. The sender is not notified. This cannot be undone.";
 const DELETE_OF_DOMAIN = "Mail from that domain is deleted for all its recipients. Other mail is deleted only for its recipients in that domain. The sender is not notified. This cannot be undone.";
+const DELETE_OF_DESTINATION = "Each message is deleted as a whole, also for recipients that wait for another destination. To spare those, filter by recipient. The sender is not notified. This cannot be undone.";
 const DELETE_NEEDS_UPGRADE = "Until the upgrade is finished, a message for which other recipients wait too is skipped.";
 const MORE_THAN_CONFIRMED = "Stopped: this would now release more messages than were counted. Cancel, and begin again.";
 
@@ -141,7 +142,7 @@ function previewOf(messages) {
 // `count` of the `ids` are expected to change. `after(text)` gets the sentence that says what has happened.
 function askToChangeMail(name, { ids, count, filter, shown, after }) {
   const { verb, done, others } = MAIL_ACTIONS[name], deletedBy = name === "delete" ? filter : null;
-  const note = deletedBy?.recipient ? DELETE_OF_RECIPIENTS : deletedBy?.domain ? DELETE_OF_DOMAIN : MAIL_ACTIONS[name].note;
+  const note = deletedBy?.recipient ? DELETE_OF_RECIPIENTS : deletedBy?.domain ? DELETE_OF_DOMAIN : deletedBy?.destination ? DELETE_OF_DESTINATION : MAIL_ACTIONS[name].note;
   let changed = 0;  // over all tries
   askToChange({
     title: `${verb} ${messageCount(count)}?`, note, button: `${verb} ${messageCount(count)}`, shown: [el("div", { class: "stack", "data-action": name }, ...shown.filter(Boolean))],

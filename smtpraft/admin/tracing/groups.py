@@ -43,7 +43,8 @@ def recipient_groups(
         statuses, unnamed = _ended_statuses(story, len(addresses))
     for _, link in story.linked_reports:
         if link.what == BOUNCED:
-            statuses |= dict.fromkeys(statuses.keys() & link.ordinals, _Status("returned", link.reply))
+            _uncount_delivered(unnamed, len(set(link.ordinals) - statuses.keys()))
+            statuses |= dict.fromkeys(link.ordinals, _Status("returned", link.reply or link.status))
 
     groups: dict[_Status, RecipientGroupView] = {}
     groups_of_state = Counter[str]()
@@ -61,7 +62,7 @@ def recipient_groups(
         group.count += 1
         if len(group.recipients) < NAMED_MAX and ordinal < len(addresses):
             group.recipients.append(addresses[ordinal])
-    for status, count in unnamed.items():
+    for status, count in (+unnamed).items():
         group_of(status).count += count
     return sorted(groups.values(), key=lambda group: GROUP_STATES.index(group.state))
 
@@ -88,12 +89,20 @@ def _ended_statuses(story: Story, recipient_count: int) -> tuple[dict[int, _Stat
             statuses |= dict.fromkeys(event.ordinals, status)
             unnamed += Counter({status: event.more_count})
     others = set(story.asked.ordinals if story.asked else range(recipient_count)) - statuses.keys()
-    status = _Status("deleted" if story.end == "deleted" else "unknown")
+    status = _Status(story.end if story.end in ("deleted", "delivered") else "unknown")
     if unnamed:
         unnamed += Counter({status: len(others) - unnamed.total()})
     else:
         statuses |= dict.fromkeys(others, status)
     return statuses, unnamed
+
+
+def _uncount_delivered(unnamed: Counter[_Status], count: int) -> None:
+    """Take `count` recipients who have bounced out of the delivered ones. Their earlier reply is not known."""
+    for status in sorted(unnamed, key=lambda each: each.state != "delivered"):
+        taken = min(count, unnamed[status])
+        unnamed[status] -= taken
+        count -= taken
 
 
 def _empty_group(status: _Status, to_wall_ms: Callable[[int], int]) -> RecipientGroupView:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Final
 
@@ -25,6 +26,7 @@ class NodeWaits:
         self._parts = parts
         self._delivery = parts.mail.delivery
         self._overview = overview
+        self._recipients_seen = itertools.count(1)  # over all messages: a turn of a busy loop for each is too slow
 
     async def of(self, messages: Iterable[FoundMessage]) -> dict[int, RecipientWaits]:
         found: dict[int, RecipientWaits] = {}
@@ -58,8 +60,8 @@ class NodeWaits:
         self, info: MessageInfo, recipients: Iterable[Recipient]
     ) -> AsyncIterator[tuple[Recipient, Destination]]:
         """Yield the open ones of `recipients`, each with its destination. There may be thousands."""
-        for place, recipient in enumerate(recipients):
-            if place % RECIPIENTS_PER_TURN == 0:
+        for recipient in recipients:
+            if next(self._recipients_seen) % RECIPIENTS_PER_TURN == 0:
                 await asyncio.sleep(0)
             if not recipient.state.final:
                 yield recipient, self._delivery.destination_of(info, recipient)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from smtpraft.admin.tracing.groups import recipient_groups
 from smtpraft.admin.views import GROUPS_PER_STATE_MAX
-from smtpraft.spool.history.story import NAMED_MAX
-from smtpraft.spool.types import Outcome, RecipientState, Result, index_of
+from smtpraft.spool.history.story import EVENTS_MAX, NAMED_MAX
+from smtpraft.spool.types import Outcome, Provenance, RecipientState, ReportedMessage, Result, index_of, number_of
 from tests.rig.parts.spool import outcomes_command
 from tests.rig.reports import bounce, group
 
 from .cluster import Cluster
-from .late_reports import BOB, CAY, come_back, delivered
+from .late_reports import ANN, BOB, CAY, come_back, delivered
 
 
 async def groups(cluster: Cluster, **wanted: str) -> list[tuple[str, list[str], int, str | None]]:
@@ -36,7 +36,8 @@ async def test_each_recipient_has_its_own_state_and_reply(cluster: Cluster) -> N
 async def test_a_late_bounce_returns_only_its_recipient(cluster: Cluster) -> None:
     _, original = delivered(cluster, BOB, CAY)
     come_back(cluster, original, bounce(group(CAY)))
-    assert [each[:2] for each in await groups(cluster)] == [("returned", [CAY]), ("delivered", [BOB])]
+    returned, other = await groups(cluster)
+    assert (returned, other[:2]) == (("returned", [CAY], 1, "5.1.1"), ("delivered", [BOB]))
 
 
 async def test_many_recipients_are_all_counted_in_few_groups(cluster: Cluster) -> None:
@@ -48,3 +49,26 @@ async def test_many_recipients_are_all_counted_in_few_groups(cluster: Cluster) -
     assert waiting[-1][3] is None
     report(cluster, message, dict.fromkeys(range(60), ("delivered", "250 Ok")), attempt=2)
     assert await groups(cluster) == [("delivered", addresses[:NAMED_MAX], 60, "250 Ok")]
+
+
+async def test_a_late_bounce_names_a_recipient_whom_the_story_only_counts(cluster: Cluster) -> None:
+    addresses = [f"r{number}@example.net" for number in range(NAMED_MAX + 5)]
+    message = cluster.accept(*addresses, auth=ANN, provenance=Provenance((), ()))
+    original = ReportedMessage(number_of(message), cluster.journal.stamp // 1000, ANN)
+    report(cluster, message, dict.fromkeys(range(len(addresses)), ("delivered", "250 Ok")))
+    for _ in range(2):
+        come_back(cluster, original, bounce(group(addresses[-1])))
+    _, found = (await cluster.a.page(recipient="@example.net")).results[-1]
+    assert found.state == "returned"
+    assert [each[:3] for each in await groups(cluster, recipient="@example.net")] == [
+        ("returned", addresses[-1:], 1),
+        ("delivered", addresses[:NAMED_MAX], len(addresses) - 1),
+    ]
+
+
+async def test_a_story_that_leaves_out_steps_still_counts_all_as_delivered(cluster: Cluster) -> None:
+    count = EVENTS_MAX + 5
+    delivered(cluster, *[f"r{number}@example.net" for number in range(count)])
+    found = await groups(cluster)
+    assert {state for state, *_ in found} == {"delivered"}
+    assert sum(each[2] for each in found) == count
