@@ -100,7 +100,8 @@ def restore(arguments: Namespace) -> int:
         for problem in filter(None, (each["problem"] for each in document["nodes"])):
             progress(f"Warning: the node takes no mail until this is corrected: {problem}")
         machine.try_stores(config, must_work=False)
-        if lacks_settings := is_snapshot and not document["adopted"] and not folder.has_service:
+        has_mail_settings = document["adopted"] or config.smtp.local_domains or config.delivery.routes
+        if lacks_settings := is_snapshot and not has_mail_settings:
             progress(_NO_SETTINGS.format(file=folder.file))
         if delivers := arguments.old_cluster_is_off and not lacks_settings:
             answer(client, _FINISH, "POST")

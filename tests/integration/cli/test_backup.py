@@ -234,6 +234,9 @@ def test_defaults_do_not_deliver_a_queue_from_before_the_adoption(site: Site) ->
     said = site.run(f"restore {site.root}/snapshot {site.at(1)} --old-cluster-is-off")
     assert "neither the snapshot nor" in said
     assert "DELIVERS NOTHING" in said
+    said = site.run(f"restore {site.root}/snapshot {site.at(2)} --config {site.file(1)} --old-cluster-is-off")
+    assert "neither the snapshot nor" in said
+    assert "DELIVERS NOTHING" in said
 
     shutil.rmtree(data)
     (key,) = site.root.glob("1/keys/dkim-*")
