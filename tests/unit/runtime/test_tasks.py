@@ -95,6 +95,7 @@ def test_a_task_that_no_tasks_object_starts_has_a_reader_for_its_result():
     }
     assert found == {
         "runtime/tasks.py": 1,
+        "delivery/couriers/smtp.py": 1,
         "delivery/smtp/first_server.py": 1,
         "policy/filters/senders/blocklists.py": 1,
         "policy/filters/senders/checks.py": 1,
