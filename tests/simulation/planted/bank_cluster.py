@@ -108,10 +108,10 @@ CLUSTER: Final = (
         needs="wipe",
     ),
     Bug(
-        "a replaced node opens no session after a snapshot",
+        "a replaced node opens no session",
         "cluster/membership/roster.py",
-        "self._incarnation) and self._knows_voters",
-        "self._incarnation) and bool(self._core.conf_state.voters)",
+        "        if self.is_member and not was_member:",
+        "        if False:",
         needs="wipe",
     ),
     # Sessions and proposals.
