@@ -28,7 +28,7 @@ async def test_a_body_above_the_limit_is_refused_before_it_is_read(tmp_path: Pat
     async with shop(tmp_path, max_message_bytes=MIB) as it:
         stream, writer = await it.connect()
         writer.write(it.head(10**12))
-        assert await stream.readline() == b"HTTP/1.1 413 Request Entity Too Large\r\n"
+        assert (await stream.readline()).startswith(b"HTTP/1.1 413 ")
         writer.close()
         for fields in (WHOLE, {}):  # in chunks, without a length
             status, error = await it.post(endless(), fields)

@@ -250,8 +250,7 @@ def test_a_damaged_client_hello_is_refused_and_raises_nothing_else() -> None:
     assert refused > 64  # at least for each byte of the key share
 
 
-@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="no files in memory here")
-@pytest.mark.parametrize("in_memory", [True, False])
+@pytest.mark.parametrize("in_memory", [True, False] if hasattr(os, "memfd_create") else [False])
 def test_the_key_is_never_in_a_file_in_the_clear(monkeypatch: pytest.MonkeyPatch, in_memory: bool) -> None:
     loaded: dict[Path, bytes] = {}
     load = ssl.SSLContext.load_cert_chain
@@ -262,7 +261,7 @@ def test_the_key_is_never_in_a_file_in_the_clear(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", watched)
     if not in_memory:
-        monkeypatch.delattr(os, "memfd_create")
+        monkeypatch.delattr(os, "memfd_create", raising=False)
     shake_bytewise(tls.dial(required=True), tls.TlsKey(required=True).accept())
     ((path, content),) = loaded.items()
     assert path.name.startswith("memfd:") == in_memory

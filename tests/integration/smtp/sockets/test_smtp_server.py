@@ -6,12 +6,12 @@ import asyncio
 import email.message
 import smtplib
 import socket
-from importlib import resources
 
 import pytest
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from tests.rig.clock import HOUR_S, Clock
+from tests.rig.samples import pythons_messages
 from tests.rig.waiting import LIMIT_S, until
 
 from .server import StartServer, turns
@@ -44,14 +44,11 @@ async def test_smtplib_sends_mail(start_server: StartServer) -> None:
 
 
 async def test_sample_messages_arrive_byte_for_byte(start_server: StartServer) -> None:
-    """The messages that CPython tests its own parser with: odd, broken, in many encodings."""
-    pytest.importorskip("test.test_email", reason="this Python comes without its own tests, as Debian's does")
     server = await start_server(relay_networks=[], local_domains=["e.f"])
     samples = []
-    for path in sorted(resources.files("test.test_email.data").iterdir(), key=lambda path: path.name):
-        if path.name.endswith(".txt"):
-            text = path.read_bytes().replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-            samples.append(text.replace(b"\0", b"").rstrip(b"\n").replace(b"\n", b"\r\n") + b"\r\n")
+    for path in pythons_messages():
+        text = path.read_bytes().replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+        samples.append(text.replace(b"\0", b"").rstrip(b"\n").replace(b"\n", b"\r\n") + b"\r\n")
     assert len(samples) > 30
 
     def send() -> None:

@@ -8,13 +8,11 @@ from __future__ import annotations
 import asyncio
 import email
 import email.policy
-import importlib.util
 import itertools
 import threading
 import time
 from email.header import decode_header
 from email.message import Message
-from pathlib import Path
 
 import pytest
 from hypothesis import example, given
@@ -25,6 +23,7 @@ from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.delivery.content.text import MailText, examined, suits_all
 from smtpraft.protocols.mail import mending
 from smtpraft.protocols.mail.header import end_of
+from tests.rig.samples import pythons_messages
 
 TRACE = b"Received: from client ([192.0.2.1])\r\n\tby mx; Thu, 26 Nov 2026 12:00:00 +0000\r\n"
 GRUESSE = "Grüße aus Köln".encode()
@@ -366,16 +365,8 @@ def test_any_message_is_converted_to_fit_and_keeps_its_content(body: bytes, kind
         assert leaf(b"".join(fitted(message, SEVEN_BIT))).get_payload(decode=True) == body * 4 + b"\r\n"
 
 
-def samples() -> list[Path]:
-    """The messages that Python tests its own reader with, where they are installed."""
-    found = importlib.util.find_spec("test")
-    places = found.submodule_search_locations if found is not None else None
-    return sorted(path for place in places or [] for path in Path(place).glob("test_email/data/msg_*.txt"))
-
-
-@pytest.mark.skipif(not samples(), reason="this Python has no tests")
 def test_the_messages_of_pythons_own_tests_stay_what_they_are() -> None:
-    for path in samples():
+    for path in pythons_messages():
         message = path.read_bytes().replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
         if message.isascii():
             assert b"".join(fitted(message, SEVEN_BIT)) == message, path.name
