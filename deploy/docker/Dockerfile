@@ -1,5 +1,5 @@
 # A node. Build at the root of the source: docker build -f deploy/docker/Dockerfile -t localhost/smtpraft .
-FROM python:3.13-slim-bookworm AS build
+FROM python:3.15-slim-bookworm AS build
 SHELL ["/bin/bash", "-o", "pipefail", "-c"]
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
@@ -11,7 +11,7 @@ RUN python -m venv /opt/smtpraft \
     && /opt/smtpraft/bin/python -m pip install --no-cache-dir --require-hashes --only-binary=:all: -r release/requirements.txt \
     && SMTPRAFT_REQUIRE_EXTENSIONS=1 /opt/smtpraft/bin/python -m pip install --no-cache-dir --no-deps "$PACKAGE"
 
-FROM python:3.13-slim-bookworm
+FROM python:3.15-slim-bookworm
 # Without trusted roots there is no MTA-STS, no ACME, and no login at a smart host. nano is for `config edit`.
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates libcap2-bin nano \

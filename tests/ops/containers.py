@@ -45,7 +45,7 @@ _NOT_IN_THE_BASE: Final = ("etc/apt/sources.list", "var/cache/apt/*", "var/lib/a
 _BUILD: Final = """\
 docker import --change 'ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin' \
     --change 'ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/src/wheels' /mnt/base.tar debian:bookworm-slim
-docker tag debian:bookworm-slim python:3.13-slim-bookworm
+docker tag debian:bookworm-slim python:3.15-slim-bookworm
 cd /mnt/source/deploy/docker/domain
 NODE=mx1 PRIVATE_ADDRESS=10.0.0.1 docker compose build --build-arg PACKAGE="$0"
 cd ../store
