@@ -4,6 +4,9 @@ If two nodes start a pre-vote at the same time, one withdraws. The node with the
 logs are equal, the node with the lower id continues. In a three-node cluster, this rule prevents a split vote after the
 leader's process dies. After a leader falls silent, the vote can still split if a disk write delays a node's reply. In
 larger clusters, it can split after either kind of failure. A split vote costs one election timeout.
+
+A node withdraws only once in a term. A rival that can send but not receive asks again at each of its timeouts. On a
+slow network, it would otherwise end every pre-vote of the others before the replies arrive.
 """
 
 from __future__ import annotations
@@ -57,6 +60,9 @@ def learn_committed(raft: Raft, message: Message) -> bool:
 
 class VoteElection:
     """The standard Raft election: each node has one vote per term, and a majority wins."""
+
+    def __init__(self) -> None:
+        self._withdrew_in_term = -1
 
     def tick(self, raft: Raft) -> None:
         """Do nothing: this rule needs no timer besides the election timeout."""
@@ -126,7 +132,9 @@ class VoteElection:
         """
         own, other = (raft.log.last_term, raft.log.last_index), (message.log_term, message.index)
         if other > own or (other == own and node_order(message.sender) < node_order(raft.id)):
-            raft.become_follower(raft.term, NO_NODE)
+            if self._withdrew_in_term != raft.term:
+                self._withdrew_in_term = raft.term
+                raft.become_follower(raft.term, NO_NODE)
         elif other < own and message.sender not in raft.tracker.votes:
             # Ask again: the rival may have ignored our request while it still followed its leader.
             raft.send(Message(PRE_VOTE, message.sender, term=raft.term + 1, log_term=own[0], index=own[1]))

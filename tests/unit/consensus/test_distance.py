@@ -134,3 +134,14 @@ def test_of_two_pre_candidates_the_newer_log_goes_on_and_then_the_lower_id(rival
     asks_again = bool(of_type(solo.settle(), PRE_VOTE, rival))
     assert solo.role() is (Role.FOLLOWER if withdraws else Role.PRE_CANDIDATE)
     assert asks_again == (last_index == 0), "only a rival that it had to refuse"
+
+
+def test_a_rival_that_cannot_hear_makes_a_node_withdraw_only_once():
+    solo = following(voters=(N1, N2, N3))
+    for role in (Role.FOLLOWER, Role.PRE_CANDIDATE):
+        solo.core.campaign()
+        solo.settle()
+        solo.receive(PRE_VOTE, N3, term=2, log_term=1, index=2)
+        assert solo.role() is role
+    solo.receive(MessageType.PRE_VOTE_RESP, N2, term=2)
+    assert solo.role() is Role.CANDIDATE
