@@ -31,13 +31,18 @@ jobs:
       matrix:
         include:
           - runner: ubuntu-24.04
+            image: python:3.15-bookworm
+            command: .ci/run
+          - runner: ubuntu-24.04
+            image: debian:12 # its Python is the oldest that smtpraft supports
             command: .ci/run
           - runner: ubuntu-24.04-arm
+            image: debian:12
             command: make test test-nodes
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     container:
-      image: debian:12
+      image: ${{ matrix.image }}
       options: --privileged --init --volume /tmp # the tests make file systems and networks of their own
     steps:
       - run: |
