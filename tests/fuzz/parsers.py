@@ -702,7 +702,7 @@ PARSERS: Final[dict[str, Parser]] = {
     ),
     "send-lists": Parser(
         _composed,
-        20_000,
+        9_000,  # each byte may be a bracket, and `VALUES_MAX` of them are refused
         _letters('"cc": […"a@b"]', '"attachments": […{"filename": "a", "content": ""}]', '"text": …'),
         (
             *_each('"a@b",', '"ü <a@ü>",', "[", "{", '"', "\\", "1"),
