@@ -159,6 +159,25 @@ async def test_the_clients_of_a_node_with_a_slow_disk_do_not_wait_for_it(directo
         stage.check_mail()
 
 
+async def test_a_node_with_a_slow_disk_obeys_a_suspension_that_it_has_not_applied(directory: Path) -> None:
+    """Its new mail is committed, and so ready for delivery, before its own disk has the suspension."""
+    async with Stage(directory, settings=PATIENT) as stage:
+        leader = await stage.cluster.leader()
+        slow = stage.cluster.others(leader)[0]
+        sink = {"destination": f"smtp://127.0.0.1:{stage.witness.port}"}
+        async with (
+            Strace([slow], directory / "trace", inject=f"fdatasync:delay_enter={FOR_GOOD_US}", only=log_files(slow)),
+            RawClient(slow, stage.journal) as client,
+        ):
+            await leader.api("/v1/destinations/suspend", sink)
+            for _ in range(30):
+                assert (await client.send()).startswith("250 ")
+        assert len((await slow.api("/v1/queue"))["messages"]) == 30
+        await leader.api("/v1/destinations/resume", sink)
+        await stage.settle()
+        stage.check_mail()
+
+
 async def led_by_one_of(stage: Stage, nodes: list[DemoNode]) -> bool:
     return any(status is not None and status["role"] == "leader" for _, status in await stage.cluster.statuses(nodes))
 

@@ -233,6 +233,9 @@ class Single:
     async def wait_applied(self, timeout_s: float) -> bool:
         return True
 
+    def has_unapplied_binding(self) -> bool:
+        return False
+
     def commands_in_memory(self, first: int, last: int) -> list[tuple[int, memoryview]]:
         items = self.bench.journal.items[first - 1 : last]
         if items and first < self.first_index:
