@@ -62,7 +62,7 @@ from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Found, Kind
 from smtpraft.protocols.mail import lineends, mailbox, mending, reports
 from smtpraft.protocols.tls.certificate import public_key
-from smtpraft.sending.compose import ADDRESS_CHARS_MAX, FIELD_CHARS_MAX, SizeLimits
+from smtpraft.sending.compose import ADDRESS_CHARS_MAX, FIELD_CHARS_MAX, VALUES_MAX, SizeLimits
 from smtpraft.sending.compose import compose as compose_json
 from smtpraft.smtp import command, trace
 from smtpraft.smtp.checks.idempotency import fingerprint_of
@@ -78,6 +78,8 @@ MESSAGE_BYTES: Final = 100_000
 """Below the limits of a header and of a field."""
 SEGMENT_BYTES: Final = 1400
 """Parsers of a stream are fed as the network feeds them."""
+SEND_LIMITS: Final = SizeLimits(1 << 30, VALUES_MAX)
+"""Of a posted message: too high to refuse what the limit on values lets pass."""
 
 _NOW: Final = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
 _KEY: Final = Ed25519PrivateKey.from_private_bytes(bytes(32))
@@ -101,7 +103,11 @@ def _letters(*fields: str) -> tuple[bytes, ...]:
 
 
 def _composed(body: bytes) -> None:
-    list(compose_json(SizeLimits(1 << 30, 3000), [body]))
+    list(compose_json(SEND_LIMITS, [body]))
+
+
+_LIST_FRAMES: Final = _letters('"cc": […"a@b"]', '"attachments": […{"filename": "a", "content": ""}]', '"text": …')
+_LIST_TOKENS: Final = (*_each('"a@b",', '"ü <a@ü>",', "\\", "1"), b'{"filename": "%b", "content": ""},' % (b"a" * 200))
 
 
 def _shown_to_a_milter(content: bytes) -> None:
@@ -700,14 +706,12 @@ PARSERS: Final[dict[str, Parser]] = {
         _letters('"cc": "… <a@b>"', '"cc": "…@b"', '"cc": "a@…"'),
         (*_UNICODE, *_each("a", "a.", " ", "@", "<", '\\"', "\\\\")),
     ),
-    "send-lists": Parser(
+    "send-lists": Parser(_composed, 20_000, _LIST_FRAMES, _LIST_TOKENS),
+    "send-brackets": Parser(
         _composed,
-        9_000,  # each byte may be a bracket, and `VALUES_MAX` of them are refused
-        _letters('"cc": […"a@b"]', '"attachments": […{"filename": "a", "content": ""}]', '"text": …'),
-        (
-            *_each('"a@b",', '"ü <a@ü>",', "[", "{", '"', "\\", "1"),
-            b'{"filename": "%b", "content": ""},' % (b"a" * 200),
-        ),
+        VALUES_MAX - 1000,  # each byte may be a bracket, and counts as a value
+        _LIST_FRAMES,
+        (*_LIST_TOKENS, *_each("[", "{", '"')),
     ),
     "send-content": Parser(
         _composed,

@@ -6,11 +6,13 @@ import itertools
 from collections.abc import Callable
 from random import Random
 
+import msgspec
 import pytest
 
+from smtpraft.sending.compose import Composed, compose
 from tests.rig.growth import LETTER, NUMBER, TEXT, Parser, Result, Shape, read, search, shapes
 
-from .parsers import PARSERS
+from .parsers import PARSERS, SEND_LIMITS
 
 
 def searched(steps_of: Callable[[bytes], float]) -> Result:
@@ -62,3 +64,21 @@ def test_each_parser_reads_or_refuses_every_shape(name: str) -> None:
     parser = PARSERS[name]
     for shape in itertools.islice(shapes(parser, Random(1), 20), 300):
         read(parser, parser.prepare(shape.text(1200)))
+
+
+def composed_at_full_size(name: str) -> list[Composed]:
+    """Return the result for each token of a subject of sending by HTTP, repeated up to the subject's size."""
+    parser = PARSERS[name]
+    texts = (shape.text(parser.size_bytes) for shape in shapes(parser, Random(1), 0))
+    return [msgspec.json.decode(next(compose(SEND_LIMITS, [text])), type=Composed) for text in texts]
+
+
+@pytest.mark.parametrize("name", ["send-lists", "send-brackets"])
+def test_no_posted_list_is_refused_for_its_number_of_values(name: str) -> None:
+    """A refusal would hide what happens below the limit."""
+    errors = [each.error[1] for each in composed_at_full_size(name) if each.error]
+    assert [text for text in errors if "strings, commas and brackets" in text or "smtp.max_recipients" in text] == []
+
+
+def test_the_posted_lists_have_thousands_of_addresses() -> None:
+    assert max(len(each.recipients) for each in composed_at_full_size("send-lists")) > 3000
