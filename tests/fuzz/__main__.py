@@ -10,6 +10,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from random import Random
 from typing import Final
 
@@ -33,7 +34,8 @@ def main() -> None:
     seed = secrets.randbits(32) if arguments.seed is None else arguments.seed
     only = arguments.only or [*SUBJECTS, "slow"]
     print(f"fuzz: seed {seed}", flush=True)
-    with ProcessPoolExecutor(PROCESSES) as pool:
+    # Only a forked child has the functions of a package's `__main__`.
+    with ProcessPoolExecutor(PROCESSES, get_context("fork")) as pool:
         if subjects := [name for name in SUBJECTS if name in only]:
             _compare(pool, subjects, seed, arguments.inputs)
         if parsers := [name for name in PARSERS if name in only or "slow" in only]:
