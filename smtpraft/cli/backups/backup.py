@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from smtpraft.cli.backups import rotation
-from smtpraft.cli.backups.format import encode_head
+from smtpraft.cli.backups.format import encode_head, verify
 from smtpraft.cli.backups.snapshot import MAKE_S, facts, fetch_snapshot, new_file
 from smtpraft.cli.secrets.requests import on_socket
 from smtpraft.client.api import ApiClient, Json
@@ -66,12 +66,13 @@ def _write(client: ApiClient, target: Path | None, arguments: Namespace) -> tupl
             return info, size_bytes, 0
         was_short = rotation.make_room(target.parent, _room(client), len(bundle), may_delete=bool(arguments.keep))
         verified: list[SnapshotInfo] = []
-        with new_file(target, lambda part: verified.append(rotation.verify(part))) as file:
+        with new_file(target, lambda part: verified.append(verify(part, str(target)))) as file:
             size_bytes = _download(client, bundle, file, force=arguments.force)
         kept = rotation.prune(target, arguments.keep) if arguments.keep else 0
         return verified[0], size_bytes, kept if was_short and kept < arguments.keep else 0
     except BadSnapshotFile as error:
-        raise CommandError(Exit.UNAVAILABLE, f"the backup is corrupt: {error}") from None
+        outcome = "no backup was written" if target else "discard the output"
+        raise CommandError(Exit.UNAVAILABLE, f"the backup is corrupt: {error}", outcome) from None
     except OSError as error:
         raise CommandError(Exit.FAILED, f"{target or 'stdout'}: {error.strerror or error}") from None
 

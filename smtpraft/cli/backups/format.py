@@ -15,7 +15,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from smtpraft.cluster.snapshot.backup import BadSnapshotFile, read_header
+from smtpraft.cluster.snapshot.backup import BadSnapshotFile, read_header, read_state
 from smtpraft.cluster.snapshot.format import FILE_MAGIC, SnapshotInfo
 from smtpraft.control.bundle import Bundle
 from smtpraft.errors import NewerFormat
@@ -45,6 +45,20 @@ def secret_in(path: str) -> bytes:
             if file.peek().startswith(MAGIC) and (bundle := read_head(file, path)[0]):
                 return bundle.secret
     return b""
+
+
+def verify(path: str, name: str) -> SnapshotInfo:
+    """Read a backup or a snapshot file from the disk, not from the cache, and describe it.
+
+    Raises:
+        BadSnapshotFile: as `read_head`, or the state is damaged. The error calls the file `name`.
+        OSError: the file cannot be read.
+    """
+    with open(path, "rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        info = read_head(file, name)[1]
+        read_state(file, name, info)
+    return info
 
 
 def read_head(file: BinaryIO, name: str) -> tuple[Bundle | None, SnapshotInfo]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import shutil
 import sys
@@ -11,12 +10,11 @@ import time
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cli.backups.format import read_head
+from smtpraft.cli.backups.format import verify
 from smtpraft.cli.backups.snapshot import MAKE_S
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import printable
-from smtpraft.cluster.snapshot.backup import BadSnapshotFile, read_state
-from smtpraft.cluster.snapshot.format import SnapshotInfo
+from smtpraft.cluster.snapshot.backup import BadSnapshotFile
 from smtpraft.control.snapshot_room import NoSnapshotRoom, RoomFacts
 
 _NAME: Final = "smtpraft-%Y%m%dT%H%M%SZ.backup"
@@ -81,15 +79,6 @@ def prune(newest: Path, keep: int) -> int:
     return min(keep, len(older) + 1)
 
 
-def verify(path: str) -> SnapshotInfo:
-    """Read a backup from the disk, not from the cache, and describe it. Raises BadSnapshotFile or OSError."""
-    with open(path, "rb") as file:
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        info = read_head(file, path)[1]
-        read_state(file, path, info)
-    return info
-
-
 def _dispensable(directory: Path) -> list[Path]:
     """Return the backups, oldest first, without the newest good one. If none is good, the newest stays."""
     found = _files(directory)
@@ -99,7 +88,7 @@ def _dispensable(directory: Path) -> list[Path]:
 
 def _is_good(path: Path) -> bool:
     try:
-        verify(str(path))
+        verify(str(path), path.name)
     except (BadSnapshotFile, OSError):
         return False
     return True

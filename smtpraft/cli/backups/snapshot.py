@@ -13,11 +13,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
-from smtpraft.cli.backups.format import MAGIC, read_head
+from smtpraft.cli.backups.format import MAGIC, read_head, verify
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
-from smtpraft.cluster.snapshot.backup import BadSnapshotFile, check_file, read_header, read_state
+from smtpraft.cluster.snapshot.backup import BadSnapshotFile, read_header, read_state
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.runtime.files import sync_directory
 
@@ -50,10 +50,11 @@ def save(client: ApiClient, arguments: argparse.Namespace) -> int:
     slow_client = replace(client, timeout_s=max(client.timeout_s, MAKE_S))
     verified: list[SnapshotInfo] = []
     try:
-        with new_file(target, lambda part: verified.append(check_file(part)[0])) as file:
+        with new_file(target, lambda part: verified.append(verify(part, str(target)))) as file:
             endpoint = fetch_snapshot(slow_client, file, force=arguments.force)
     except BadSnapshotFile as error:
-        raise CommandError(Exit.UNAVAILABLE, f"the downloaded snapshot is corrupt: {error}") from None
+        problem = f"the downloaded snapshot is corrupt: {error}"
+        raise CommandError(Exit.UNAVAILABLE, problem, "no snapshot was written") from None
     except OSError as error:
         raise CommandError(Exit.FAILED, f"{target}: {error.strerror or error}") from None
     _print(facts(str(target), verified[0]) | {"endpoint": endpoint}, arguments.write_out)
@@ -61,8 +62,8 @@ def save(client: ApiClient, arguments: argparse.Namespace) -> int:
 
 
 @contextlib.contextmanager
-def new_file(target: Path, verify: Callable[[str], object]) -> Iterator[BinaryIO]:
-    """Yield a private file, which gets the name `target` once it is written and synced, and `verify` has read it.
+def new_file(target: Path, check: Callable[[str], object]) -> Iterator[BinaryIO]:
+    """Yield a private file, which gets the name `target` once it is written and synced, and `check` has read it.
 
     Raises:
         CommandError: `target` exists.
@@ -74,7 +75,7 @@ def new_file(target: Path, verify: Callable[[str], object]) -> Iterator[BinaryIO
             yield file
             file.flush()
             os.fsync(file.fileno())
-        verify(part)
+        check(part)
         _link_new(part, target)
     finally:
         Path(part).unlink(missing_ok=True)

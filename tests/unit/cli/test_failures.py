@@ -16,7 +16,8 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from smtpraft.cli import main
-from smtpraft.cli.backups import snapshot
+from smtpraft.cli.backups import backup, snapshot
+from smtpraft.control.snapshot_room import RoomFacts
 
 
 @dataclass
@@ -166,7 +167,7 @@ def test_a_backup_replaces_no_file_that_appears_during_the_download(
         raise OSError(errno.EPERM, os.strerror(errno.EPERM))
 
     server.reply = reply
-    monkeypatch.setattr(snapshot, "check_file", lambda _: (None, 0))
+    monkeypatch.setattr(snapshot, "verify", lambda path, name: None)
     if not has_hard_links:
         monkeypatch.setattr(os, "link", refuse)
     assert main(["snapshot", "save", str(target), "--endpoints", server.endpoint]) == 1
@@ -174,6 +175,25 @@ def test_a_backup_replaces_no_file_that_appears_during_the_download(
         target: "another backup",
         part: "another download",
     }
+
+
+@pytest.mark.parametrize("command", [["backup"], ["snapshot", "save"]], ids=" ".join)
+def test_a_corrupt_download_is_called_by_the_name_that_the_user_gave(
+    command: list[str],
+    server: Server,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    answer = dict.fromkeys(RoomFacts._fields, 0) | {"bundle": "", "free_bytes": 1 << 30}
+    server.reply = lambda: b"noise" if server.paths[-1] == "/v1/snapshot" else json.dumps(answer).encode()
+    monkeypatch.setattr(backup, "on_socket", lambda client: client)
+    target = tmp_path / "monday"
+    assert main([*command, str(target), "--endpoints", server.endpoint]) == 69
+    errors = capsys.readouterr().err
+    assert f"is corrupt: {target}: " in errors
+    assert "was written" in errors
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_setup_leaves_no_incomplete_secret_on_a_full_disk(
