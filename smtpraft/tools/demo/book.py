@@ -14,7 +14,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-ID_FIELD: Final = b"X-Demo-Id: "
+ID_NAME: Final = "X-Demo-Id"
+ID_FIELD: Final = f"{ID_NAME}: ".encode()
 _ADDED: Final = re.compile(
     rb"(?:Received:[^\r\n]*\r\n(?:[ \t][^\r\n]*\r\n)*)*(?:Date: [^\r\n]+\r\n)?(?:Message-ID: <[^\r\n]+>\r\n)?"
     rb"(?:From: [^\r\n]+\r\n)?",
@@ -118,9 +119,18 @@ class AttemptLog:
         return [attempt for attempt in self.attempts.values() if attempt.outcome is outcome]
 
     @property
+    def missing(self) -> set[str]:
+        """The ids of the acknowledged messages that have not reached every recipient."""
+        return {
+            attempt_id
+            for attempt_id, attempt in self.attempts.items()
+            if attempt.outcome is AttemptOutcome.ACKNOWLEDGED and not attempt.delivered
+        }
+
+    @property
     def lost(self) -> int:
-        """The number of acknowledged messages that have not reached every recipient."""
-        return sum(not attempt.delivered for attempt in self.of(AttemptOutcome.ACKNOWLEDGED))
+        """The number of `missing` messages."""
+        return len(self.missing)
 
     @property
     def refused_but_delivered(self) -> int:

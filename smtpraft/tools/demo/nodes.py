@@ -19,6 +19,7 @@ from typing import Final
 from smtpraft.client.api import ApiClient, EndpointError, Json
 from smtpraft.runtime.environment import command_of, search_path
 from smtpraft.runtime.ports import free_ports
+from smtpraft.tools.demo.book import ID_NAME
 
 START_TIMEOUT_S: Final = 30.0
 STOP_TIMEOUT_S: Final = 20.0
@@ -82,6 +83,23 @@ class DemoNode:
         except EndpointError:
             return None
         return answer.json() if answer.status == 200 else None
+
+    def queued_attempts(self) -> frozenset[str]:
+        """Return the attempt ids of the messages in the node's queue. Raises CommandError.
+
+        Queue ids would not do: if a log entry is lost, another message can get its id.
+        """
+        client = ApiClient([self.endpoint])
+        attempts: set[str] = set()
+        after: str | None = ""
+        while after is not None:
+            page = client.request("GET", f"/v1/queue?linearizable=0&recipients=0&after={after}").result()
+            for message in page["messages"]:
+                answer = client.request("GET", f"/v1/queue/{message['id']}/headers")
+                if answer.status != 404:  # 404: it has just left the queue
+                    attempts.update(value for name, value in answer.result()["headers"] if name == ID_NAME)
+            after = page["next"]
+        return frozenset(attempts)
 
     def ready(self) -> bool:
         """True if the node can commit."""
@@ -213,18 +231,18 @@ listen = "127.0.0.1:{node.admin_port}"
         answers = await asyncio.gather(*(asyncio.to_thread(node.status) for node in self.nodes))
         return list(zip(self.nodes, answers, strict=True))
 
-    async def queue_length(self) -> int:
-        """Return the number of queued messages, by the node that has applied the most.
+    async def queued_attempts(self) -> frozenset[str]:
+        """Return the attempt ids of the queued messages, by the node that has applied the most.
 
         Raises:
             NodeFailed: no node answers.
+            CommandError: that node does not list its queue.
         """
-        statuses = [status for _, status in await self.statuses() if status is not None]
-        if not statuses:
+        answers = [(node, status) for node, status in await self.statuses() if status is not None]
+        if not answers:
             raise NodeFailed("no node answers\n" + "\n".join(node.log_tail() for node in self.nodes))
-        queue = max(statuses, key=lambda status: int(str(status["applied_index"])))["queue"]
-        assert isinstance(queue, dict)
-        return sum(count for count in queue.values() if isinstance(count, int))
+        furthest, _ = max(answers, key=lambda answer: int(str(answer[1]["applied_index"])))
+        return await asyncio.to_thread(furthest.queued_attempts)
 
     async def stop(self) -> dict[str, int]:
         """Send SIGTERM to all nodes at once; return their exit statuses (-9 for a node that did not exit in time)."""

@@ -65,18 +65,18 @@ class DemoResult:
     digests: dict[str, str]
     exits: dict[str, int]
     note: str
-    in_queue: int = 0
-    """The messages that were in the cluster's queue at the end."""
+    in_queue: frozenset[str] = frozenset()
+    """The attempt ids of the messages that were in the cluster's queue at the end."""
 
     @property
     def queued(self) -> int:
         """The number of acknowledged messages that have not arrived, but are still in the queue."""
-        return min(self.book.lost, self.in_queue)
+        return len(self.book.missing & self.in_queue)
 
     @property
     def lost(self) -> int:
         """The number of acknowledged messages that have neither arrived, nor are in the queue."""
-        return self.book.lost - self.queued
+        return len(self.book.missing - self.in_queue)
 
     @property
     def good(self) -> bool:
@@ -206,7 +206,7 @@ class _Demo:
             await self._wait_delivered()
             self.phase = "comparing the nodes"
             digests, compiled = await self._compare()
-            in_queue = await self.cluster.queue_length()
+            in_queue = await self.cluster.queued_attempts()
             self.phase = "stopping"
             exits = await self.cluster.stop()
         finally:

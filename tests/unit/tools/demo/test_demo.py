@@ -102,12 +102,15 @@ def test_the_verdict_names_each_failed_check_and_the_next_step(arrives: bool, st
     assert result.good == verdict.startswith("Passed: ") == ("--stay" in step) == (not any(faults))
 
 
-@pytest.mark.parametrize(("in_queue", "queued", "lost"), [(0, 0, 2), (1, 1, 1), (2, 2, 0), (3, 2, 0)])
-def test_mail_that_is_still_queued_is_not_called_lost(in_queue: int, queued: int, lost: int) -> None:
+@pytest.mark.parametrize(
+    ("in_queue", "queued", "lost"),
+    [([], 0, 2), (["1"], 1, 1), (["1", "2"], 2, 0), (["1", "2", "3"], 2, 0), (["1", "3"], 1, 1), (["3", "4"], 0, 2)],
+)
+def test_only_mail_that_is_itself_still_queued_is_not_called_lost(in_queue: list[str], queued: int, lost: int) -> None:
     book = book_with("1", AttemptOutcome.ACKNOWLEDGED)
     book.open("2", content_of("2"), ("a",))
     book.close("2", AttemptOutcome.ACKNOWLEDGED)
-    result = DemoResult(1, 2, book, 1.0, True, {}, {}, "", in_queue)
+    result = DemoResult(1, 2, book, 1.0, True, {}, {}, "", frozenset(in_queue))
     assert [result.facts()[name] for name in ("delivered", "queued", "lost", "ok")] == [0, queued, lost, False]
     assert ("still queued" in result.verdict(), "lost" in result.verdict()) == (queued > 0, lost > 0)
 
