@@ -41,9 +41,10 @@ class NodeWaits:
             return {each.story.number: causes.waits(info, each.queued_recipients) for each, info in queued}
 
         found = await asyncio.to_thread(find)  # a message may have thousands of recipients
-        if causes.has_overdue:
-            causes.outages = await self._overview.outages()
-        return await asyncio.to_thread(find) if causes.outages else found
+        # Only a message's owner knows of an outage, so the members must be asked.
+        if causes.overdue and (outages := await self._overview.outages()):
+            await asyncio.to_thread(causes.apply_outages, outages)
+        return found
 
     def destination(self, name: str) -> str:
         return name if name == NO_ROUTE.name else self._delivery.destination(name).name
@@ -72,7 +73,7 @@ class NodeWaits:
 
 
 class _Causes:
-    """What holds mail back at one moment. Make it on the event loop; `waits` may then run in a thread."""
+    """What holds mail back at one moment. Make it on the event loop; its methods may then run in a thread."""
 
     def __init__(self, delivery: Delivery, now_ms: int, stops: Mapping[NodeId, str]) -> None:
         """`stops` says for each owner why it does not deliver, or has "" for it."""
@@ -80,14 +81,27 @@ class _Causes:
         self._suspended = delivery.suspended
         self._now_ms = now_ms
         self._stops = stops
-        self.outages: Mapping[str, str] = {}
-        """The reasons by destination. Only a message's owner knows of an outage, so the members must be asked."""
-        self.has_overdue = False
-        """True once `waits` has seen mail that only an outage could explain."""
+        self.overdue: list[tuple[dict[int, Wait], int]] = []
+        """The results of `waits` and the ordinals in them whose wait only an outage could explain."""
 
     def waits(self, info: MessageInfo, recipients: Iterable[Recipient]) -> RecipientWaits:
-        """Return the waits of the open ones of `recipients`."""
-        return {each.ordinal: self._wait(info, each) for each in recipients if not each.state.final}
+        """Return the waits of the open ones of `recipients`, as if no destination were down."""
+        waits: dict[int, Wait] = {}
+        for recipient in recipients:
+            if recipient.state.final:
+                continue
+            wait = waits[recipient.ordinal] = self._wait(info, recipient)
+            due_for_ms = self._now_ms - max(info.accepted_ms, recipient.next_attempt_ms)
+            if wait.cause is WaitCause.DUE and due_for_ms >= OVERDUE_MS:
+                self.overdue.append((waits, recipient.ordinal))
+        return waits
+
+    def apply_outages(self, outages: Mapping[str, str]) -> None:
+        """Correct the `overdue` waits in place. `outages` has the reasons by destination."""
+        for waits, ordinal in self.overdue:
+            name = waits[ordinal].destination
+            if outage := outages.get(name):
+                waits[ordinal] = Wait(name, WaitCause.DOWN, f"{name} is down: {outage}")
 
     def _wait(self, info: MessageInfo, recipient: Recipient) -> Wait:
         destination = self._delivery.destination_of(info, recipient)
@@ -101,8 +115,4 @@ class _Causes:
             return Wait(name, WaitCause.NO_ROUTE, "no route in delivery.routes matches it")
         if recipient.next_attempt_ms > self._now_ms:
             return Wait(name, WaitCause.DEFERRED, "the last attempt was deferred")
-        if self._now_ms - max(info.accepted_ms, recipient.next_attempt_ms) >= OVERDUE_MS:
-            self.has_overdue = True
-            if outage := self.outages.get(name):
-                return Wait(name, WaitCause.DOWN, f"{destination} is down: {outage}")
         return Wait(name, WaitCause.DUE, f"an attempt at {name} is running, or waits for a connection or a rate limit")
