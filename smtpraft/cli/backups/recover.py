@@ -25,6 +25,11 @@ from smtpraft.types import NodeId
 
 IDS_MAX: Final = 1000
 COLUMNS: Final = ("DIRECTORY", "NODE", "TERM", "LAST TERM", "LAST", "COMMIT", "APPLIED", "PROBLEM")
+_PREFER_BACKUP: Final = (
+    "The recovered state may lack all accounts, keys and settings. To keep them, begin the new cluster from your last "
+    'backup, and deliver the recovered mail from a spare machine: see "No database is left" in '
+    "`smtpraft help manual operations`."
+)
 
 
 def recover(arguments: argparse.Namespace) -> int:
@@ -77,9 +82,9 @@ def recover(arguments: argparse.Namespace) -> int:
         print()
         print_rows(("NAME", "VALUE"), list(built.items()), arguments.write_out)
         if not arguments.config:
-            print(
-                f"\nNow, on one machine, which then invites the others: smtpraft restore {target} --node NAME=ADDRESS"
-            )
+            when = "Only if you have no backup (see above)" if report["may_lack_accounts"] else "Now"
+            command = f"smtpraft restore {target} --node NAME=ADDRESS"
+            print(f"\n{when}, on one machine, which then invites the others: {command}")
             print(f"Or, to run from files, on each new node: smtpraft snapshot restore {target} --config NEW.toml")
     return Exit.OK
 
@@ -144,6 +149,7 @@ def _report(salvage: Salvage) -> dict[str, object]:
         "committed_index": committed,
         "lost": lost,
         "gone": gone,
+        "may_lack_accounts": bool(salvage.gaps),
         "unconfirmed": list(itertools.islice(unconfirmed, IDS_MAX)),
         "unconfirmed_from": message_id(salvage.unconfirmed_index) if salvage.unconfirmed_index else None,
         "dropped": list(itertools.islice(dropped, IDS_MAX)),
@@ -191,6 +197,8 @@ def _show(report: dict[str, object], style: str) -> None:
         "not used, and not comparable. If such a node ran apart from the others, also recover it alone",
         report["uncompared"],
     )
+    if report["may_lack_accounts"]:
+        lines += ["", _PREFER_BACKUP]
     print("\n".join(lines))
 
 

@@ -448,6 +448,23 @@ def test_without_the_list_of_voters_no_logs_are_a_majority(tmp_path: Path, capsy
     assert re.search("POSSIBLY LOST: .* The list of voters is lost", said)
 
 
+@pytest.mark.parametrize("compacted", [0, 5], ids=["whole logs", "compacted logs"])
+def test_a_file_that_lacks_the_accounts_is_not_advised_in_place_of_a_backup(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], compacted: int
+) -> None:
+    directories = majority(tmp_path, (compacted,) * 3)[: 3 if compacted else 2]  # a majority of whole logs would start
+    for directory in directories:
+        delete(directory, "spool/*")
+    report = dry_run(tmp_path, capsys, *directories)
+    assert main(["recover", *directories, "--save", str(tmp_path / "file"), "--accept-data-loss"]) == 0
+    advice = capsys.readouterr().out.splitlines()[-2]
+    lacks_account = saved_in(tmp_path / "file")[1] != b"her password"
+    assert lacks_account == bool(compacted)
+    assert ("begin the new cluster from your last backup" in report) == lacks_account
+    assert advice.startswith("Only if you have no backup" if lacks_account else "Now")
+    assert "smtpraft restore" in advice
+
+
 @pytest.mark.parametrize("text", [b"her password", b"b@example.org"])
 def test_a_damaged_row_comes_from_a_database_that_is_behind(tmp_path: Path, text: bytes) -> None:
     entries = [
