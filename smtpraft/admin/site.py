@@ -47,7 +47,7 @@ _FILES: Final = {
     "index.html": ("index.html",),
     "page.css": ("page.css", "mail.css"),
     "page.js": (
-        *("elements.js", "requests.js", "login.js", "views.js", "charts.js", "nodes.js", "events.js"),
+        *("elements.js", "requests.js", "login.js", "views.js", "pager.js", "charts.js", "nodes.js", "events.js"),
         *("mail_rows.js", "mail.js", "mail_actions.js", "story.js", "senders.js"),
         *("settings.js", "domains.js", "team.js", "page.js"),
     ),

@@ -192,9 +192,10 @@ def test_a_search_reports_bad_input_no_results_and_more_results(page: Page, rig:
     wait_step(rig, names[-1], "delivered")
     page.click("#search-form button")
     page.wait_text("#search-status", "20 results so far")
-    page.click("#search-more")
+    assert page.count("#result-rows tr") == 20
+    page.click("#mail-pager button", "Next")
     page.wait_text("#search-status", "21 results, newest first")
-    assert page.count("#result-rows tr") == 21
+    assert (page.text("#mail-pager p"), page.count("#result-rows tr")) == ("21 to 21 of 21", 1)
 
 
 def test_a_search_is_limited_to_a_client_or_a_login(page: Page, rig: PageCluster) -> None:

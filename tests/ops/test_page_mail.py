@@ -81,6 +81,13 @@ def listed(page: Page) -> list[str]:
     return list(page.run("[...document.querySelectorAll('#result-rows [data-id]')].map(row => row.dataset.id)"))
 
 
+def is_uncovered(page: Page, selector: str) -> bool:
+    """True if the middle of the first element that matches is on the screen, and nothing lies over it."""
+    middle = "box => document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2)"
+    check = f"one => one.contains(({middle})(one.getBoundingClientRect()))"
+    return bool(page.run(f"({check})(document.querySelector({json.dumps(selector)}))"))
+
+
 def queued(rig: PageCluster, query: str = "") -> list[str]:
     return [message["id"] for message in rig.ask(rig.nodes[2], f"/v1/queue?limit=1000&{query}")["messages"]]
 
@@ -260,9 +267,57 @@ def test_the_queue_is_listed_from_the_newest_message_to_the_oldest(page: Page, r
     visit(page, rig, "mail?state=quarantined")
     page.wait_text("#search-status", "30 messages, newest first")
     assert listed(page) == messages[:4:-1]
-    page.click("#search-more")
-    until_blocking(lambda: listed(page) == messages[::-1])
+    page.click("#mail-pager button", "Next")
+    until_blocking(lambda: listed(page) == messages[4::-1])
+    assert page.text("#mail-pager p") == "26 to 30 of 30"
     assert page.run("document.getElementById('found').contains(document.activeElement)")
+
+
+def test_the_pager_is_near_the_search_and_a_page_opens_at_its_beginning(
+    page: Page, rig: PageCluster, tmp_path: Path
+) -> None:
+    newest_first = [receive(rig, "eve@example.com", "bob@example.org", SPAM + b"\r\n") for _ in range(55)][::-1]
+    visit(page, rig, "mail?state=quarantined")
+    page.wait_text("#search-status", "55 messages")
+    assert page.shown("#mail-pager button") == ["First", "Previous", "Next"]
+    page.click("#search-text")
+    while page.run("document.activeElement.textContent") != "Next":
+        page.press("Tab", code=9)
+        assert not page.run("document.activeElement.matches('#results *')"), "no row comes before Next"
+    page.run("scrollTo(0, document.body.scrollHeight)")
+    assert page.on_screen("#result-rows tr:first-child") == []
+    page.press("Enter", code=13, text="\r")
+    until_blocking(lambda: listed(page) == newest_first[25:50], "the second page")
+    until_blocking(lambda: is_uncovered(page, "#result-rows tr:first-child"), "the page's first row in sight")
+    assert page.run("document.activeElement.textContent") == "Next"
+    in_all_looks(page, tmp_path / "pager")
+
+    page.click("#mail-select-all")
+    page.run("scrollTo(0, document.body.scrollHeight)")
+    assert is_uncovered(page, "#mail-actions button")
+    assert is_uncovered(page, "#mail-pager [data-turn=next]")
+    in_all_looks(page, tmp_path / "pager-selecting")
+    page.click("#mail-pager button", "Previous")
+    until_blocking(lambda: listed(page) == newest_first[:25], "the first page")
+
+
+def test_a_selection_spans_pages_and_a_story_leaves_its_page_open(page: Page, rig: PageCluster) -> None:
+    messages = [receive(rig, "eve@example.com", "bob@example.org", SPAM + b"\r\n") for _ in range(28)]
+    visit(page, rig, "mail?state=quarantined")
+    page.click(f"[data-id='{messages[-1]}'] input")
+    page.click("#mail-pager button", "Next")
+    page.click(f"[data-id='{messages[1]}'] button")
+    page.click("#message-actions button", "Release")
+    until_blocking(lambda: listed(page) == [messages[2], messages[0]], "the second page without that message")
+    page.click("#message-close")
+    for selected in ("3 selected", "1 selected"):
+        page.click("#mail-select-all")
+        assert page.text("#mail-actions span") == selected
+    page.click(f"[data-id='{messages[0]}'] input")
+    page.click("#mail-actions button", "Delete 2")
+    confirm(page, "Delete 2 messages?")
+    until_blocking(lambda: listed(page) == messages[-2:1:-1], "the first page, with all that is left")
+    assert queued(rig) == messages[2:-1]
 
 
 def test_recent_mail_shows_at_once_and_a_notification_has_its_name(
@@ -542,10 +597,11 @@ def test_the_headline_counts_all_116_messages_and_the_help_desk_retries_them(
     rig.relay.rule = replying()
     with page.another_window() as desk:
         log_in(desk, f"{url_of(rig.nodes[0])}#mail?state=waiting", helpdesk_token)
-        for count in (25, 50, 75, 100):
-            until_blocking(lambda count=count: len(listed(desk)) == count, f"{count} rows")
-            desk.click("#search-more")
-        until_blocking(lambda: len(listed(desk)) == 116, "all rows")
+        for rows in ("1 to 25", "26 to 50", "51 to 75", "76 to 100"):
+            desk.wait_text("#mail-pager p", rows)
+            desk.click("#mail-select-all")
+            desk.click("#mail-pager button", "Next")
+        desk.wait_text("#mail-pager p", "101 to 116 of 116")
         desk.click("#mail-select-all")
         desk.click("#mail-actions button", "Retry 116")
         confirm(desk, "Retry 116 messages?")

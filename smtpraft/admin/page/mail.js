@@ -23,9 +23,13 @@ const URL_CONDITIONS = ["message_id", "since", "until"];  // the form has no fie
 // The list that is shown. `asked` is its URL's query, `text` that of the search box, and `filter` has the other conditions
 // but `state`, as /v1/queue names them. `totals` counts the queued mail that matches `filter`, by state.
 // `url` is its entry in the browser's history, once a story was opened from a row.
+// `pages` has those that were read, each as `{ items, answer, readAt }`. The list itself has these fields of the shown `page`.
+// Invariant: each of `pages` continues the one before it.
 let mailList = null;
+const drawMailPager = makePager("mail-pager", { turnTo: turnMailPage, canJump: false });
 
 const waitingIn = (queue) => queue.queued + queue.deferred;
+const mailOn = (pages) => pages.flatMap((page) => page.items);
 const hasFilter = (list) => Object.keys(list.filter).length > 0;
 const withState = (filter, state) => (state ? { ...filter, state } : filter);
 const conditionText = (name, value) => `${CONDITION_NAMES[name]} ${["since", "until"].includes(name) && Number(value) ? moment(Number(value)) : value}`;
@@ -47,7 +51,7 @@ function startSearch(more = {}) {
   if (asked.destination && !asked.q) asked.state ??= "waiting";
   const { q: text = "", state = "", within, ...filter } = asked;
   if (within) filter.since = Math.floor((last ? last.time : Date.now() / 1000) - within);
-  mailList = { asked, text, state, filter, isQueue: !text && state in QUEUE_STATES, items: [], answer: null, totals: {}, chosen: new Set(), turn: 0 };
+  mailList = { asked, text, state, filter, isQueue: !text && state in QUEUE_STATES, pages: [], page: 1, items: [], answer: null, totals: {}, chosen: new Set(), turn: 0 };
   setText($("mail-outcome"), "");
   setText($("search-status"), mailList.isQueue ? "Reading the queue…" : "Asking all nodes…");
   drawMailList();
@@ -55,14 +59,18 @@ function startSearch(more = {}) {
 }
 
 // ---- loading ----
-// Loads the list anew, or with `after` its next page.
-async function loadMailList(after = "") {
+// Reads a page anew and shows it. The later pages are forgotten.
+async function loadMailList(page = mailList.page) {
   const list = mailList, turn = ++list.turn, began = performance.now(), isCurrent = () => list === mailList && turn === list.turn;
   list.reloadAt = Infinity;
-  const beside = after ? null : Promise.all([loadTotals(list), loadLogin(list)]);
+  const earlier = list.pages.slice(0, page - 1), after = earlier.at(-1)?.answer.next ?? "";
+  const beside = page > list.page ? null : Promise.all([loadTotals(list), loadLogin(list)]);
   const answer = await (list.isQueue ? queuePage(list, after) : searchPage(list, after));
   if (!isCurrent()) return;
-  if (answer.ok) Object.assign(list, { answer, items: [...(after ? list.items : []), ...answer.items], hasMorePages: Boolean(after), readAt: after ? list.readAt : Date.now() });
+  if (answer.ok) {
+    list.pages = [...earlier, { items: answer.items, answer, readAt: Date.now() }];
+    Object.assign(list, list.pages.at(-1), { page });
+  }
   list.error = answer.ok ? "" : errorOf(answer);
   drawMailList();
   await beside;
@@ -70,6 +78,14 @@ async function loadMailList(after = "") {
   drawMailList();
   const pauseMs = list.isQueue ? 0 : RECENT_EVERY_MS;
   list.reloadAt = performance.now() + Math.max(pauseMs, (performance.now() - began) * MAIL_PAUSE_FACTOR);
+}
+// A page that was read is shown as it was, so that a selection can span several pages.
+async function turnMailPage(page) {
+  const list = mailList;
+  if (page > list.pages.length) { await loadMailList(list.pages.length + 1); return; }
+  list.turn++;  // an answer that is in flight is for another page
+  Object.assign(list, list.pages[page - 1], { page, error: "", reloadAt: 0 });
+  drawMailList();
 }
 async function queuePage({ filter, state }, after) {
   const answer = await talk(`/v1/queue?${new URLSearchParams({ ...filter, state, after, order: "newest", limit: QUEUE_ROWS, recipients: 0, details: 1, groups: 1, linearizable: 0 })}`);
@@ -103,10 +119,10 @@ function totalOf(list, state) {
   if (hasFilter(list) || QUEUE_STATES[state] !== state) return list.totals[state];
   return last ? (state === "held" ? last.queue.held : waitingIn(last.queue)) : undefined;
 }
-// The queue, the recent mail and a search with queued mail renew themselves, but not under the hands of somebody who selects or reads on.
+// The queue, the recent mail and a search with queued mail renew themselves, but not under the hands of somebody who selects.
 async function renewMailList() {
   const list = mailList, isLive = list && (list.isQueue || !Object.keys(list.asked).length || list.items.some(isQueued));
-  if (isLive && performance.now() >= list.reloadAt && !list.chosen.size && !list.hasMorePages && !document.querySelector("dialog[open]")) await loadMailList();
+  if (isLive && performance.now() >= list.reloadAt && !list.chosen.size && !document.querySelector("dialog[open]")) await loadMailList();
 }
 // Takes a newer state of one message, from a story that is about the same recipients as its row.
 function replaceResult(result) {
@@ -120,11 +136,16 @@ function drawMailList() {
   drawMailHead();
   drawLogin(list);
   redraw("search-notes", searchNotes(answer ?? {}).map((text) => el("li", {}, text)));
-  $("search-more").hidden = !next;
+  drawMailPager(pagerFacts(list));
   $("results").hidden = !answer || (!items.length && Boolean(next));
   const rows = items.map((mail, place) => mailRow(mail, { listedState: list.state, isSelectable: isSelectable(mail), open: () => openStoryOf(mailList.items[place]) }));
   redraw("result-rows", rows.length || !answer ? rows : [emptyRow(MAIL_COLUMNS, ...noMailText(list))]);
   drawSelection();
+}
+function pagerFacts(list) {
+  const { pages, page, items } = list, hasUnread = Boolean(pages.at(-1)?.answer.next);
+  const pageCount = Math.max(1, pages.length + (hasUnread ? 1 : 0));
+  return { page, pageCount, skipped: mailOn(pages.slice(0, page - 1)).length, count: items.length, total: hasUnread ? undefined : mailOn(pages).length };
 }
 // The tabs, the conditions and the count: what follows the overview.
 function drawMailHead() {
@@ -149,7 +170,7 @@ function stateLabel(state) {
   return text[0].toUpperCase() + text.slice(1);
 }
 function countText(list) {
-  const { items, answer: { next, since } } = list, order = items.length > 1 ? ", newest first" : "";
+  const items = mailOn(list.pages), { next, since } = list.pages.at(-1).answer, order = items.length > 1 ? ", newest first" : "";
   const begins = since && !next ? ` The history begins ${day(since)}, ${clock(since)}.` : "";
   if (!items.length) return `${next ? "Nothing found so far." : "Nothing found."}${begins}`;
   if (!Object.keys(list.asked).length) return "Recent mail on all nodes, newest first.";
@@ -167,6 +188,7 @@ function searchNotes({ unanswered = [], problems = [], gaps = [] }) {
   ];
 }
 function noMailText(list) {
+  if (mailOn(list.pages).length) return ["No more mail"];
   if (!list.text && !hasFilter(list)) return NO_MAIL[list.state] ?? [`No ${list.state} mail`];
   if (list.state) return [`No ${list.state} mail matches`, "The tab “All” searches the mail of all states."];
   const isPart = /^\p{L}[^@:\s.]*$/u.test(list.text);
@@ -174,7 +196,6 @@ function noMailText(list) {
 }
 
 $("search-form").addEventListener("submit", (event) => { event.preventDefault(); go(mailUrl(formConditions())); });
-$("search-more").addEventListener("click", () => loadMailList(mailList.answer.next));
 $("result-rows").addEventListener("click", ({ target }) => {
   const isPlain = !target.closest("button, .tick") && getSelection().isCollapsed;
   if (isPlain) target.closest("tr")?.querySelector(".when button")?.click();  // all of a row opens its story

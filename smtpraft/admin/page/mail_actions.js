@@ -47,23 +47,27 @@ const countToChange = (dryRun) => Object.values(dryRun.skipped).reduce((left, sk
 const messageCount = (count) => counted(count, "message", "messages");
 
 // ---- the selection ----
-// The selection is a set of ids, since rows come and go. A message that is no longer shown is no longer selected.
+// The selection is a set of ids, since rows come and go. It spans the pages that were read.
+// A message that is on none of them any more is no longer selected.
 const offeredMail = () => mailList.items.filter(isSelectable);
-const chosenMail = (name) => mailList.items.filter((mail) => mailList.chosen.has(mail.id) && MAIL_ACTIONS[name].allows(mail));
+const chosenMail = (name) => mailOn(mailList.pages).filter((mail) => mailList.chosen.has(mail.id) && MAIL_ACTIONS[name].allows(mail));
 
 function drawSelection() {
   const offered = offeredMail(), all = $("mail-select-all");
-  const chosen = mailList.chosen = new Set(offered.map((mail) => mail.id).filter((id) => mailList.chosen.has(id)));
+  const chosen = mailList.chosen = new Set(mailOn(mailList.pages).filter(isSelectable).map((mail) => mail.id).filter((id) => mailList.chosen.has(id)));
   for (const box of $("result-rows").querySelectorAll("[type=checkbox]")) box.checked = chosen.has(box.value);
   all.hidden = !offered.length;
-  all.checked = chosen.size > 0 && chosen.size === offered.length;
-  all.indeterminate = chosen.size > 0 && !all.checked;
+  const chosenHere = offered.filter((mail) => chosen.has(mail.id)).length;
+  all.checked = chosenHere > 0 && chosenHere === offered.length;
+  all.indeterminate = chosenHere > 0 && !all.checked;
   drawMailActions();
 }
 $("results").addEventListener("change", ({ target }) => {
-  if (target === $("mail-select-all")) mailList.chosen = new Set(target.checked ? offeredMail().map((mail) => mail.id) : []);
-  else if (target.checked) mailList.chosen.add(target.value);
-  else mailList.chosen.delete(target.value);
+  const ids = target === $("mail-select-all") ? offeredMail().map((mail) => mail.id) : [target.value];
+  for (const id of ids) {
+    if (target.checked) mailList.chosen.add(id);
+    else mailList.chosen.delete(id);
+  }
   drawSelection();
 });
 
@@ -186,5 +190,5 @@ function reportMailChange(text) {
   mailList.chosen.clear();
   drawSelection();
   reportMail(text);
-  loadMailList();
+  loadMailList(1);  // the change may have reached any page
 }

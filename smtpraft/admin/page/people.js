@@ -9,47 +9,27 @@ const PEOPLE_IN_PAGE = 25;
 // Runs a list that has numbered pages, and returns the function that loads it again. The URL has the search and the page.
 // `kind` begins the ids of its elements. `disabledBox` is the checkbox of the filter for disabled users, if it has one.
 function pagedList({ panel, path, kind, findId, disabledBox, nouns, rowsOf }) {
-  const pager = $(`${kind}-pager`);
-  pager.append($("pager-parts").content.cloneNode(true));
-  const number = pager.querySelector("input");
-  let page = 1, pageCount = 1, turn = 0;
+  const drawPager = makePager(`${kind}-pager`, { turnTo, canJump: true });
+  let page = 1, turn = 0;
 
   async function load() {
     const match = $(findId).value.trim(), filter = disabledBox?.checked ? { disabled: 1 } : {}, mine = ++turn;
-    const answer = await talk(`${path}?${new URLSearchParams({ limit: PEOPLE_IN_PAGE, skip: (page - 1) * PEOPLE_IN_PAGE, total: 1, match, ...filter })}`);
+    const skipped = (page - 1) * PEOPLE_IN_PAGE;
+    const answer = await talk(`${path}?${new URLSearchParams({ limit: PEOPLE_IN_PAGE, skip: skipped, total: 1, match, ...filter })}`);
     if (mine !== turn) return;  // a newer request is in flight
     const { total = 0 } = answer;
-    pageCount = Math.max(1, Math.ceil(total / PEOPLE_IN_PAGE));
+    const pageCount = Math.max(1, Math.ceil(total / PEOPLE_IN_PAGE));
     if (answer.ok && page > pageCount) { await turnTo(pageCount); return; }
     if (location.hash.split("?")[0] === `#${panel}`) history.replaceState(null, "", panelUrl(panel, { q: match, ...filter, page: page > 1 ? page : "" }));
     redraw(`${kind}-rows`, rowsOf({ ...answer, next: null }, match));  // the pager leads to the other rows
     setText($(`${kind}-count`), total ? `${counted(total, ...nouns)}${match || filter.disabled ? " found" : ""}` : "");
-    drawPager(total);
+    drawPager({ page, pageCount, skipped, count: Math.min(PEOPLE_IN_PAGE, total - skipped), total });
   }
-  function drawPager(total) {
-    pager.hidden = pageCount === 1;
-    setText(pager.querySelector("[data-range]"), `${whole((page - 1) * PEOPLE_IN_PAGE + 1)} to ${whole(Math.min(total, page * PEOPLE_IN_PAGE))} of ${whole(total)}`);
-    setText(pager.querySelector("[data-pages]"), `of ${whole(pageCount)}`);
-    number.max = pageCount;
-    if (document.activeElement !== number) number.value = page;
-    // A button that is really disabled would lose the keyboard's focus.
-    for (const one of pager.querySelectorAll("button")) one.ariaDisabled = String(pageAfter(one) === page);
-  }
-  const withinPages = (wanted) => Math.min(pageCount, Math.max(1, Math.floor(wanted) || 1));
-  const pageAfter = (one) => withinPages({ first: 1, previous: page - 1, next: page + 1, last: pageCount }[one.dataset.turn]);
   function turnTo(wanted) {
-    number.value = page = wanted;
+    page = wanted;
     return load();
   }
-  // The pager stays in sight while the list scrolls. Another page opens at its beginning.
-  async function turnFromPager(wanted) {
-    await turnTo(wanted);
-    const hiddenPx = pager.getBoundingClientRect().bottom - pager.nextElementSibling.getBoundingClientRect().top;
-    if (hiddenPx > 0) scrollBy(0, -hiddenPx);
-  }
 
-  for (const one of pager.querySelectorAll("button")) one.addEventListener("click", () => turnFromPager(pageAfter(one)));
-  number.addEventListener("change", () => turnFromPager(withinPages(number.valueAsNumber)));
   disabledBox?.addEventListener("change", () => turnTo(1));
   whenTyped(findId, () => turnTo(1));
   panels[panel] = {
