@@ -19,11 +19,13 @@ from typing import Final, NamedTuple
 from smtpraft.protocols.mail.body import field_values
 from smtpraft.protocols.mail.header import COLON, NAME
 from smtpraft.protocols.mail.mailbox import canonical_domain, split
+from smtpraft.protocols.mail.mending import BOM, MBOX_LINE
 from smtpraft.smtp.trace import HEADER_BYTES_SCANNED, scanned_header
 
-_BOM: Final = b"\xef\xbb\xbf"
 # Delivery repairs mbox `From ` lines and a byte order mark only directly below `Received:`, so they stay there.
-_BEGINNING: Final = re.compile(rb"(?>>?From [^\n]*+\n)*+(?:(?:%b)?(?=%b%b)|\Z|(?P<text>))" % (_BOM, NAME, COLON))
+_BEGINNING: Final = re.compile(
+    rb"(?:(?:%b)?%b)*+(?:(?:%b)?(?=%b%b)|\Z|(?P<text>))" % (BOM, MBOX_LINE, BOM, NAME, COLON)
+)
 
 
 class Completion(NamedTuple):
@@ -60,7 +62,7 @@ def completion_of(content: list[bytes], has_login: bool) -> Completion | None:
 
 
 def _lacks(header: bytes, name: bytes) -> bool:
-    return not (field_values(header, name) or field_values(header, _BOM + name))
+    return not (field_values(header, name) or field_values(header, BOM + name))
 
 
 def naming_author(content: list[bytes], completion: Completion | None, sender: str, hostname: str) -> list[bytes]:

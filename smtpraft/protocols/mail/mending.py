@@ -30,8 +30,13 @@ _COMMON_FIELD: Final = re.compile(rb"\n(?:from|to|subject|date|mime-version|cont
 _NO_FIELD: Final = re.compile(rb"\n(?!%b%b|[ \t]|\Z)" % (NAME, COLON))
 _TRACE: Final = re.compile(rb"(?:authentication-results%b)?(?:received%b)*" % (_FIELD_END, _FIELD_END), re.IGNORECASE)
 """The fields at the top. The result of the sender checks stands above our `Received:` (RFC 8601 §4.1)."""
-_BYTE_ORDER_MARK: Final = re.compile(rb"\A\xef\xbb\xbf(?![ \t])")  # before a blank, the line would continue our field
-_MBOX_LINES: Final = re.compile(rb"(?:>?From [^\n]*+\n)+")
+BOM: Final = b"\xef\xbb\xbf"
+MBOX_LINE: Final = rb"(?!From%b)>?From [^\n]*+\n" % COLON  # `From : …` is a field in the obsolete syntax
+_BYTE_ORDER_MARK: Final = re.compile(rb"\A%b(?![ \t])" % BOM)  # before a blank, the line would continue our field
+_MBOX_LINES: Final = re.compile(rb"(?:%b)+" % MBOX_LINE)
+_MARKED_TOP: Final = re.compile(
+    rb"(?:(?:%b)?(?:(?i:received)%b|%b))*+(?:%b(?=%b%b))?" % (BOM, _FIELD_END, MBOX_LINE, BOM, NAME, COLON)
+)
 END_OR_MENDED: Final = re.compile(
     rb"\n(?:(\r\n)|(?!%b%b|[ \t])|(?:[bB][cC][cC]|[cC][oO][nN][tT][eE][nN][tT]-[lL][eE][nN][gG][tT][hH]"
     rb"|[rR][eE](?:[sS][eE][nN][tT]-[bB][cC][cC]|[tT][uU][rR][nN]-[pP][aA][tT][hH]))[ \t]*:)" % (NAME, COLON)
@@ -79,6 +84,18 @@ def _below_trace(section: bytes) -> tuple[int, int, bytes]:
     trace_end = trace.end() if (trace := _TRACE.match(section)) else 0
     start = mbox_lines.end() if (mbox_lines := _MBOX_LINES.match(section, trace_end)) else trace_end
     return trace_end, start, b"\n" + _BYTE_ORDER_MARK.sub(b"", section[start:], count=1)
+
+
+def without_byte_order_marks(block: bytes) -> bytes:
+    """Return the first block of a client's message without a byte order mark before its first field.
+
+    Mbox lines and `Received:` fields may come before that field, as for `mended`. They lose their marks too.
+    """
+    top = _MARKED_TOP.match(block, 0, QUICK_SEARCH_BYTES)
+    assert top is not None, "the pattern matches the empty string"
+    if BOM not in top[0]:
+        return block
+    return top[0].removeprefix(BOM).replace(b"\n" + BOM, b"\n") + block[top.end() :]
 
 
 def delivered_end(section: bytes) -> int:

@@ -6,17 +6,39 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from smtpraft.protocols.mail.mending import without_byte_order_marks
 from smtpraft.smtp.checks.authors import WrittenHeader
 from smtpraft.smtp.checks.blocked_authors import BlockedAuthors
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.checks.idempotency import RepeatKey
 from smtpraft.smtp.checks.limits import Greylist, RecipientLimit, RuleLimit
 from smtpraft.smtp.command import MailArguments
+from smtpraft.smtp.header_summary import summary_of
 from smtpraft.smtp.state import Client, Transaction
-from smtpraft.smtp.trace import count_received
+from smtpraft.smtp.trace import count_received, scanned_header
 
 TOO_MANY_HOPS: Final = "554 5.4.6 Error: too many hops"
 FULL: Final = "452 4.3.1 Error: insufficient system storage, try again later"  # RFC 5321 §4.2.3
+
+
+class ByteOrderMark(SmtpCheck):
+    """Removes the mark that Windows programs write before a header. It would hide the first field from its readers.
+
+    Only `RepeatKey` runs earlier, because a fingerprint covers the text as the client sent it.
+    """
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        if envelope.content_ascii:
+            return PASS
+        blocks = envelope.content_blocks
+        first = without_byte_order_marks(blocks[0])
+        if removed_bytes := len(blocks[0]) - len(first):
+            blocks[0] = first
+            envelope.size_bytes -= removed_bytes
+            envelope.summary = summary_of(
+                scanned_header(blocks), with_key=client.rights.relay, with_subject=self.settings.record_subjects
+            )
+        return PASS
 
 
 class HopLimit(SmtpCheck):
@@ -115,6 +137,7 @@ class LateSenderCheck(SenderCheck):
 
 CHECKS: Final[list[type[SmtpCheck]]] = [
     RepeatKey,
+    ByteOrderMark,
     HopLimit,
     BlockedAuthors,
     DiskSpace,

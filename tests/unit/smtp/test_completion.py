@@ -47,7 +47,7 @@ async def stored(content: bytes, host: str = "127.0.0.1") -> bytes:
     ],
 )
 async def test_the_first_hop_adds_what_a_program_has_left_out(content: bytes, added: bytes) -> None:
-    assert (await stored(content)).partition(b"+0000\r\n")[2] == added + content
+    assert (await stored(content)).partition(b"+0000\r\n")[2] == added + content.removeprefix(BOM)
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,9 @@ from typing import Any
 
 import pytest
 
+from smtpraft.protocols.dkim.addresses import authors_of
+from smtpraft.protocols.mail.header import section_of
+from smtpraft.protocols.mail.mending import mended
 from smtpraft.settings.signing import signer_of
 from smtpraft.smtp.checks.authors import WARN_AGAIN_S, Authorship, AuthorWarnings
 from tests.rig.dkim import made
@@ -21,6 +24,8 @@ BOB = "bob@mx.test"
 KEYS = [made("mx.test", "s1", "ed25519")[0]]
 FOREIGN = [f"From: {BOB}", f"From: {ANN}, {BOB}", f"From: {BOB} <{ANN}>", "From: ann@sub.mx.test"]
 UNCLEAR = [f"From: {ANN}\r\nFrom: {BOB}", f"From: <{ANN}> <{BOB}>"]
+MBOX = "From ann Mon Jan  4 10:00:00 2027\r\n"
+BEGINNINGS = ["", "\ufeff", MBOX, f"{MBOX}\ufeff", f"\ufeff{MBOX}", "\ufeffReceived: x\r\n\ufeff"]
 
 
 @pytest.fixture(params=[False, True], ids=["at once", "later"])
@@ -83,6 +88,20 @@ async def test_a_message_without_an_author_is_judged_by_its_sender(
 ) -> None:
     peer = await logged_in(people, foreign_from=setting)
     assert [await outcome(peer, "Subject: x", sender) for sender in (ANN, "")] == ["signed", without_sender]
+    await peer.finish()
+
+
+@pytest.mark.parametrize(("setting", "foreign"), [("unsigned", "unsigned"), ("refuse", 550)])
+@pytest.mark.parametrize("colon", [":", " :"])
+@pytest.mark.parametrize("beginning", BEGINNINGS)
+async def test_an_author_counts_whatever_the_file_begins_with(
+    people: People, setting: str, foreign: str | int, colon: str, beginning: str
+) -> None:
+    peer = await logged_in(people, foreign_from=setting)
+    assert await outcome(peer, f"{beginning}From{colon} {BOB}") == foreign
+    assert await outcome(peer, f"{beginning}From{colon} {BOB}\r\nFrom: {ANN}") == foreign
+    assert await outcome(peer, f"{beginning}From{colon} {ANN}") == "signed"
+    assert authors_of(section_of(mended([peer.accepted[-1][1]]))) == (ANN,)
     await peer.finish()
 
 
