@@ -38,11 +38,17 @@ def main(token_file: str, key: str, *addresses: str) -> None:
     sent = ask(nodes, "/v1/messages", headers, sys.stdin.buffer.read())  # the key makes each further try harmless
     print("queued as", sent["id"], "refused:", sent["refused"], flush=True)
     cursor = ""  # a real program saves it, and reads the feed once for all its messages
+    bounced: set[str] = set()  # a bounce is final, although `delivered` may follow it
     while True:
         page = ask(nodes, f"/v1/outcomes?wait=25&after={cursor}", login)
         for event in page["events"]:
-            if event["queue_id"] == sent["id"]:
-                print(event["what"], *event["recipients"], event["reply"], flush=True)
+            if event["queue_id"] != sent["id"]:
+                continue
+            recipients = [each for each in event["recipients"] if each not in bounced]
+            if recipients or not event["recipients"]:  # a report may name nobody
+                print(event["what"], *recipients, event["reply"], flush=True)
+            if event["what"] == "bounced":
+                bounced.update(recipients)
         cursor = page["next"]
 
 

@@ -89,8 +89,9 @@ def story_steps(story: Story, info: MessageInfo | None, waits: RecipientWaits | 
             step.text, step.end = _OPERATOR_TEXTS["done"], UNSET
         steps.append(step)
     for late, link in story.linked_reports:
-        step = _report_step(late, link, addresses)
-        steps.insert(next((at for at, each in enumerate(steps) if _is_after(each, step)), len(steps)), step)
+        index = max(late.number >> ORDINAL_BITS, _delivery_index(story, link))
+        place = next((at for at, each in enumerate(steps) if (each.index or 0) > index), len(steps))
+        steps.insert(place, _report_step(late, link, addresses))
     if queued is not None:
         steps += _taken_over_steps(owner, queued.owner, queued.epoch)
         steps += _queued_steps(story, queued)
@@ -197,8 +198,17 @@ def _report_step(late: LateReport, link: Linked, addresses: Sequence[str]) -> Tr
     return step
 
 
-def _is_after(step: TraceStepView, other: TraceStepView) -> bool:
-    return (step.index or 0) > (other.index or 0)
+def _delivery_index(story: Story, link: Linked) -> int:
+    """Return the index of the last delivery that a report may be about, or 0.
+
+    Results are recorded in batches, so a quick bounce can precede its delivery in the log.
+    """
+    deliveries = (event for event in story.events if event.what == "delivered")
+    named = set(link.ordinals)
+    return max(
+        (event.index for event in deliveries if not named or event.more_count or named.intersection(event.ordinals)),
+        default=0,
+    )
 
 
 def _end_of(event: StoryEvent, recipients: Sequence[str]) -> End | None:

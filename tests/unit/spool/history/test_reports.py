@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from smtpraft.admin.tracing.groups import recipient_groups
 from smtpraft.admin.tracing.steps import story_steps
 from smtpraft.spool import commands
 from smtpraft.spool.history.reports import failed_address
+from smtpraft.spool.history.search import FoundMessage
 from smtpraft.spool.types import (
     Envelope,
     MessageId,
@@ -15,6 +17,7 @@ from smtpraft.spool.types import (
     ReportedMessage,
     id_of_number,
     index_of,
+    number_of,
 )
 from tests.rig.reports import AUTOMATIC_REPLY, bounce, complaint, group
 
@@ -57,6 +60,28 @@ async def test_a_report_counts_only_for_recipients_of_its_original(
         assert (last.what, last.recipients) == (what, named)
         assert last.text.endswith(f"the report is {report}")
         assert story.end == ("returned" if what == "bounced" else "delivered")
+
+
+@pytest.mark.parametrize(
+    ("recipients", "steps"),
+    [
+        ((BOB,), ["accepted", "delivered", "done", "bounced"]),
+        ((BOB, CAY), ["accepted", "delivered", "bounced", "delivered", "done"]),
+    ],
+)
+async def test_a_bounce_that_overtakes_the_record_of_its_delivery_is_shown_after_it(
+    cluster: Cluster, recipients: tuple[str, ...], steps: list[str]
+) -> None:
+    message = cluster.accept(*recipients, auth=ANN)
+    original = ReportedMessage(number_of(message), cluster.journal.stamp // 1000, ANN)
+    come_back(cluster, original, bounce(group(BOB)))
+    for ordinal in range(len(recipients)):
+        cluster.report(message, "delivered", ordinal=ordinal)
+    story = await cluster.a.search.story(original.number)
+    assert [step.what for step in story_steps(story, None)] == steps
+    assert story.end == "returned"
+    groups = recipient_groups(FoundMessage(story, None), {}, int)
+    assert [each.state for each in groups if BOB in each.recipients] == ["returned"]
 
 
 async def test_a_search_finds_the_message_as_returned_for_the_bounced_recipient_only(cluster: Cluster) -> None:
