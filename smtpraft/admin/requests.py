@@ -113,24 +113,18 @@ async def parse_body(request: web.Request, kind: type[_Request]) -> _Request:
         ApiError: 400, the body is not a JSON object, or a field is unknown, invalid or given twice.
     """
     try:
-        values = await request.json(loads=_decode) if request.body_exists and await request.read() else {}
-    except (ValueError, LookupError, RecursionError):  # not JSON, an unknown charset, or nested too deeply
-        values = None
+        data = await request.read()
     except ConnectionError:  # otherwise aiohttp logs a traceback
         raise ApiError(400, "the connection was closed before the end of the body") from None
-    return _parse_object(values, kind)
+    return parse_json(data or b"{}", kind)
 
 
 def parse_json(data: bytes, kind: type[_Request]) -> _Request:
-    """Like `parse_body`, for a body that has been read. The error says where the JSON is invalid."""
+    """Like `parse_body`, for a body that has been read. It is UTF-8, and may have a byte order mark (RFC 8259 §8.1)."""
     try:
         values = _decode(data.decode("utf-8-sig"))
     except (ValueError, RecursionError) as error:
-        raise ApiError(400, f"the body is not JSON in UTF-8: {error}") from None
-    return _parse_object(values, kind)
-
-
-def _parse_object(values: object, kind: type[_Request]) -> _Request:
+        raise ApiError(400, f"send a JSON object; the body is not JSON in UTF-8: {error}") from None
     if not isinstance(values, dict):
         raise ApiError(400, "send a JSON object")
     _refuse_unknown_fields(values, _type_info(kind), "")

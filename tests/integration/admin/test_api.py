@@ -171,6 +171,12 @@ async def test_invalid_json_is_400(bench: Bench, charset: str, body: str) -> Non
     assert bench.queue.calls == []
 
 
+async def test_json_may_begin_with_a_byte_order_mark(bench: Bench) -> None:
+    body = '\ufeff{"all": true}'
+    form = f"Content-Type: application/json\r\nContent-Length: {len(body.encode())}\r\n\r\n{body}"
+    assert (await bench.raw("POST /v1/queue/hold HTTP/1.1\r\nHost: 127.0.0.1\r\n" + form)).startswith("HTTP/1.1 200")
+
+
 @pytest.mark.nodes
 async def test_nothing_changes_by_get_and_nothing_large_is_read(bench: Bench) -> None:
     assert (await bench.ask("GET", "/v1/queue/delete")).status == 404
