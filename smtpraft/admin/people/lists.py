@@ -30,6 +30,7 @@ from smtpraft.policy.rules.listindex import (
     SUPPRESSED,
     canonical_entry,
     check_name,
+    entries_matching,
     is_network,
     key_of,
 )
@@ -150,7 +151,10 @@ class ListHandlers(Handlers):
 
     @get("/v1/lists/entries", AccessRole.OPERATE, errors=(404,), timeout_s=ALL_NODES_S)
     async def list_entries(self, request: web.Request, query: ListEntriesQuery) -> ListPageView:
-        """List the entries of a list. `match` searches their comments too."""
+        """List the entries of a list. `match` searches their comments too.
+
+        If `match` is an address, a domain or a network, it also finds the wider entries that apply to it.
+        """
         _limit_helpdesk(request, query.name, (), self._helpdesk_lists())
         if query.is_linearizable:
             await self._records.catch_up()
@@ -205,11 +209,17 @@ class ListHandlers(Handlers):
             return [f"only rules use the list {SUPPRESSED}, because delivery.suppress_s is 0"] if present else []
         covered = [each for each in entries if each not in present and SUPPRESSED in index.of_address(each)]
         return [
-            f"{entry} is still suppressed by a wider entry: see `smtpraft list show {SUPPRESSED}`" for entry in covered
+            f"{entry} is still suppressed by a wider entry: see `smtpraft list show {SUPPRESSED} {entry}`"
+            for entry in covered
         ]
 
     def _page(self, query: ListEntriesQuery, keys: Sequence[str]) -> ListPageView:
         prefix, match = key_of(query.name, ""), query.match.lower()
+        matching = set(entries_matching(query.match))
+
+        def is_wanted(entry: str, comment: str) -> bool:
+            return match in entry or match in comment.lower() or entry in matching
+
         later = takewhile(lambda key: key.startswith(prefix), self._sorted.after(prefix + query.after, (keys,)))
         views = (
             ListEntryView(
@@ -220,7 +230,7 @@ class ListHandlers(Handlers):
                 entry.source or None,
             )
             for key in later
-            if (entry := self._lists.get(key)) and (match in key.removeprefix(prefix) or match in entry.comment.lower())
+            if (entry := self._lists.get(key)) and is_wanted(key.removeprefix(prefix), entry.comment)
         )
         found = list(islice(views, query.limit + 1))
         return ListPageView(found[: query.limit], found[-2].entry if len(found) > query.limit else None)

@@ -206,6 +206,25 @@ def canonical_entry(text: str) -> str:
     return entry
 
 
+def entries_matching(text: str) -> list[str]:
+    """Return the entries that would match an address, a domain or a network, narrowest first. Other text has none.
+
+    They explain a look-up to an operator. `ListIndex` does not build them, because it is on the path of mail.
+    """
+    try:
+        entry = canonical_entry(text)
+    except ValueError:
+        return []
+    if is_network(entry):
+        network = ipaddress.ip_network(entry)
+        wider = (network.supernet(new_prefix=length) for length in reversed(range(network.prefixlen)))
+        return [entry, *map(str, wider)]
+    domain = entry.rpartition("@")[2]
+    own = [] if entry.startswith(".") else [*mailbox_names(entry), f"@{domain}"]
+    parents = [domain[at:] for at, character in enumerate(domain) if character == "."]
+    return list(dict.fromkeys([*own, *parents]))
+
+
 def _canonical_network(text: str) -> str:
     try:
         interface = ipaddress.ip_interface(text)

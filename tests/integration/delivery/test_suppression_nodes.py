@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
@@ -166,3 +167,20 @@ async def test_the_help_desk_deletes_entries_while_suppression_is_on_and_a_full_
         assert not await warns()
         monkeypatch.setattr(lists, "ENTRIES_MAX", 1)
         await until(warns)
+
+
+async def test_the_help_desk_finds_the_entries_that_match_an_address(tmp_path: Path) -> None:
+    async with site(tmp_path) as it:
+        token = await it.token("hanna", "helpdesk")
+        it.node.mail.suppression.configure(3600)
+        await it.ask("/v1/lists/add", {"name": "suppressed", "entries": [DEAD, GOOD, "@gone.test", ".closed.test"]})
+        for address, entry in (
+            ("Dead+x@far.test", DEAD),
+            ("ann@Gone.test", "@gone.test"),
+            ("ann@mail.closed.test", ".closed.test"),
+        ):
+            _, page = await it.ask(f"/v1/lists/entries?name=suppressed&match={quote(address)}", token=token)
+            assert [each["entry"] for each in page["entries"]] == [entry]
+            status, refusal = await it.ask("/v1/lists/delete", {"name": "suppressed", "entries": [address]}, token)
+            assert status == 404
+            assert f"matches it by {entry}:" in refusal["error"]

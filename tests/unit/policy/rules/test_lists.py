@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from smtpraft.policy.rules import lists as module
-from smtpraft.policy.rules.listindex import ListChange, ListIndex, canonical_entry
+from smtpraft.policy.rules.listindex import ListChange, ListIndex, canonical_entry, entries_matching
 from smtpraft.policy.rules.lists import ListError, Lists, NotListed
 from smtpraft.spool import recordclient, records
 from smtpraft.spool.commands import encode_record_batch
@@ -60,6 +60,17 @@ def test_a_lookup_names_each_list_that_matches() -> None:
     assert (index.of_client("192.0.3.1"), index.of_client("fe80::1%eth0"), index.of_client("")) == ((), ("a",), ())
     index.apply([("a 192.0.2.0/24", False)] * 2)
     assert (index.of_client("192.0.2.1"), index.size("a")) == (("b",), 2)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["Ann+x@Example.NET", ANN, BOB, "ann@a.b.example.net", "mx.example.net", "192.0.2.1", "192.0.3.1", "2001:db8::1"],
+)
+def test_the_entries_that_an_operator_is_shown_are_those_that_a_lookup_finds(text: str) -> None:
+    entries = [ANN, "ann+x@example.net", "@example.net", ".example.net", ".net", "192.0.2.1", "192.0.2.0/24", "::/0"]
+    index = ListIndex.of({entry: [entry] for entry in entries})
+    found = index.of_client(text) or (index.of_address(text) if "@" in text else index.of_domain(text))
+    assert set(entries_matching(text)).intersection(entries) == set(found)
 
 
 def test_a_copy_is_right_although_the_lists_change_while_it_is_made() -> None:
