@@ -104,7 +104,13 @@ class Authorship(NamedTuple):
     @property
     def refusal(self) -> str:
         """The reply to the final dot under `smtp.foreign_from = "refuse"`."""
-        return f"550 5.7.1 Error: {self.unclear or 'you may not send as the address in the From: field'}"
+        reason = self.unclear or f"the From: field is not yours: {grant_advice(self.foreign)}"
+        return f"550 5.7.1 Error: {reason}"
+
+
+def grant_advice(address: str) -> str:
+    """Return the part of a reply that names an address which the user may not send as, and the remedy."""
+    return f"to send as {address!a:.300}, the login needs a grant (`smtpraft user grant LOGIN ADDRESS`)"
 
 
 def check_authors(

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from smtpraft.protocols.mail.mending import without_byte_order_marks
-from smtpraft.smtp.checks.authors import WrittenHeader
+from smtpraft.smtp.checks.authors import WrittenHeader, grant_advice
 from smtpraft.smtp.checks.blocked_authors import BlockedAuthors
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.checks.idempotency import RepeatKey
@@ -115,12 +115,12 @@ class SenderCheck(SmtpCheck):
 
             may_send_as(written, answered)
 
-        return after_lookup(look_up, self._verdict)
+        return after_lookup(look_up, partial(self._verdict, written))
 
-    def _verdict(self, is_allowed: bool | None) -> str:
+    def _verdict(self, written: str, is_allowed: bool | None) -> str:
         if is_allowed is None:
             return "451 4.3.0 Error: the sender address cannot be looked up, try again later"
-        return PASS if is_allowed else "553 5.7.1 Error: this sender address belongs to somebody else"
+        return PASS if is_allowed else f"553 5.7.1 Error: the sender is not yours: {grant_advice(written)}"
 
 
 class LateSenderCheck(SenderCheck):

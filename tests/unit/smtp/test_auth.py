@@ -127,7 +127,7 @@ async def test_users_may_send_only_as_themselves(people: People, caplog: pytest.
     peer = await met(people)
     await peer.say(PLAIN)
     assert codes(await peer.say(b"MAIL FROM:<boss@mx.test>\r\n" + FROM_ANN)) == [553, 250]
-    assert "belongs to somebody else' client=" in caplog.text
+    assert '(`smtpraft user grant LOGIN ADDRESS`)" client=' in caplog.text
     assert " sender='boss@mx.test'" in caplog.text
     assert codes(await peer.say(b"RSET\r\nMAIL FROM:<>\r\n")) == [250, 250]
     await peer.finish()

@@ -105,6 +105,19 @@ async def test_an_author_counts_whatever_the_file_begins_with(
     await peer.finish()
 
 
+@pytest.mark.parametrize(("address", "named"), [(BOB, BOB), ("ü" * 100 + "@mx.test", "\\xfc" * 70)])
+async def test_a_refusal_names_the_address_and_the_remedy(people: People, address: str, named: str) -> None:
+    peer = await logged_in(people, foreign_from="refuse")
+    of_sender = await peer.say(f"MAIL FROM:<{address}> SMTPUTF8\r\n".encode())
+    await begin(peer)
+    of_author = await peer.say(f"From: {address}\r\n\r\n.\r\n".encode())
+    assert codes(of_sender + of_author) == [553, 550]
+    for reply in (of_sender, of_author):
+        assert f"to send as '{named}".encode() in reply
+        assert b"smtpraft user grant" in reply
+    await peer.finish()
+
+
 async def test_refusing_needs_no_key(people: People) -> None:
     peer = await logged_in(people, foreign_from="refuse", keys=[])
     assert [await outcome(peer, f"From: {author}") for author in (BOB, ANN)] == [550, "unsigned"]
