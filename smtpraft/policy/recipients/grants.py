@@ -13,6 +13,7 @@ to open sessions.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -66,6 +67,11 @@ class Grants:
         """Return the addresses and `@domain`s granted to `user`. Thread-safe."""
         value = self._known.get(user)
         return [] if value is None else _decode(value).addresses
+
+    async def has_any_in(self, domain: str) -> bool:
+        """True if some user has a grant for this canonical domain, or for an address in it."""
+        users, ending = self.names(), f"@{domain}"
+        return await asyncio.to_thread(lambda: any(each.endswith(ending) for user in users for each in self.of(user)))
 
     async def grant(self, user: str, address: str) -> str:
         """Let `user` send as `address`, which may be `@domain`, and return its canonical form. Idempotent."""

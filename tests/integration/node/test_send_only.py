@@ -225,7 +225,11 @@ async def move_the_mailboxes(platform: Platform) -> None:
     assert await platform.keys() == keys
     assert await platform.signatures(CUSTOMER) == [[True]] * 3
 
-    assert "has no DKIM key any more" in await platform.type(manual.to_type("customers.md", "Customers' domains")[-1])
+    await platform.ask("/v1/users/grant", {"name": "shop@example.org", "address": f"orders@{OTHERS[0]}"})
+    assert "Revoke the grants" in await platform.run(f"domain remove {OTHERS[0]}")
+    printed = await platform.type(manual.to_type("customers.md", "Customers' domains")[-1])
+    assert "has no DKIM key any more" in printed
+    assert "Revoke the grants" not in printed
     assert await platform.signatures(CUSTOMER) == [[]] * 3
     assert (await platform.ask(f"/v1/domains/{CUSTOMER}", status=404))["code"] == "no-such-domain"
     (again,) = (await platform.ask("/v1/domains/add", {"name": CUSTOMER, "send_only": True, "dns": False}))["keys"]
