@@ -297,7 +297,7 @@ class RecordChecker:
         return record
 
     async def _spf_of_all(self, domain: str) -> DnsRecord:
-        addresses = list(dict.fromkeys(address for found in self._senders.values() for address in found))
+        addresses = sorted({address for found in self._senders.values() for address in found}, key=_numeric)
         nowhere = [host for host, found in self.addresses.items() if not found]
         first = with_addresses(" ".join(["v=spf1", *(f"a:{host}" for host in nowhere), "~all"]), addresses)
         record = await self._spf(domain, addresses, first)
@@ -434,6 +434,12 @@ def _without(host: MailHost, former: Sequence[str], records: Iterable[DnsRecord]
             advice = f"DNS has {_listed(gone)}, where the node does not answer: delete that record"
             by_type[type] = DnsRecord(host.name, type, values, RecordState.DIFFERENT, host.purpose, advice)
     return list(by_type.values())
+
+
+def _numeric(address: str) -> tuple[int, int]:
+    """Return the key that sorts IP addresses. DNS answers come in any order, and a record must not depend on that."""
+    parsed = ipaddress.ip_address(address)
+    return parsed.version, int(parsed)
 
 
 def _families(addresses: Sequence[str]) -> set[str]:

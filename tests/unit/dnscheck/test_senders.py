@@ -11,6 +11,7 @@ from smtpraft.admin.troubles.findings import CheckLevel
 from smtpraft.config import Config, DeliverySettings, NodeSettings, RouteSettings, SmtpSettings
 from smtpraft.delivery.smtp.source import Source
 from smtpraft.dnscheck import survey
+from smtpraft.dnscheck.needed import MailHost, RecordChecker
 from smtpraft.dnscheck.process import records_for
 from smtpraft.setup.checks.records import record_findings
 from tests.unit.dnscheck.zone import KEY, Zone
@@ -102,3 +103,13 @@ def test_the_check_of_one_domain_gets_only_its_keys_and_those_of_its_parents() -
     needed = {f"s1._domainkey.{domain}": KEY for domain in ("shop.example", "eu.shop.example")}
     others = {f"s1._domainkey.{domain}": KEY for domain in ("hop.example", "a.eu.shop.example")}
     assert records_for("EU.shop.example.", KEYS | needed | others) == needed
+
+
+@pytest.mark.parametrize("step", [1, -1])
+async def test_the_spf_record_does_not_depend_on_the_order_of_dns_answers(step: int) -> None:
+    zone = {"A mx1.example.org": ["198.51.100.9", "198.51.100.10"][::step], "A mx2.example.org": ["198.51.100.2"]}
+    checker = RecordChecker(Zone(zone), private=True)
+    for name in ["mx1.example.org", "mx2.example.org"][::step]:
+        await checker.check_host(MailHost(name, ("a",)), sends_mail=True)
+    record = await checker._spf_of_all("example.org")
+    assert record.values == ("v=spf1 ip4:198.51.100.2 ip4:198.51.100.9 ip4:198.51.100.10 ~all",)
