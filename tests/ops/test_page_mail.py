@@ -16,6 +16,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from smtpraft.admin.queue import HELPDESK_IDS_MAX
 from smtpraft.admin.source import BODY_BYTES_MAX, HEADER_BYTES_MAX
 from smtpraft.cli.entry import main
 from tests.rig.programs import needed
@@ -79,6 +80,15 @@ def wait_actions(page: Page, *labels: str) -> None:
 
 def listed(page: Page) -> list[str]:
     return list(page.run("[...document.querySelectorAll('#result-rows [data-id]')].map(row => row.dataset.id)"))
+
+
+def select_all_pages(page: Page, total: int) -> None:
+    """Select the `total` messages of a list of the queue, page by page."""
+    for first in range(1, total + 1, 25):
+        if first > 1:
+            page.click("#mail-pager button", "Next")
+        page.wait_text("#mail-pager p", f"{first} to {min(first + 24, total)}")
+        page.click("#mail-select-all")
 
 
 def is_uncovered(page: Page, selector: str) -> bool:
@@ -597,15 +607,27 @@ def test_the_headline_counts_all_116_messages_and_the_help_desk_retries_them(
     rig.relay.rule = replying()
     with page.another_window() as desk:
         log_in(desk, f"{url_of(rig.nodes[0])}#mail?state=waiting", helpdesk_token)
-        for rows in ("1 to 25", "26 to 50", "51 to 75", "76 to 100"):
-            desk.wait_text("#mail-pager p", rows)
-            desk.click("#mail-select-all")
-            desk.click("#mail-pager button", "Next")
-        desk.wait_text("#mail-pager p", "101 to 116 of 116")
-        desk.click("#mail-select-all")
+        select_all_pages(desk, 116)
         desk.click("#mail-actions button", "Retry 116")
         confirm(desk, "Retry 116 messages?")
         assert desk.text("#mail-outcome") == "116 messages retried."
+    until_blocking(lambda: not queued(rig), "all are delivered")
+
+
+def test_the_help_desk_releases_more_messages_than_one_request_may_name(
+    page: Page, rig: PageCluster, helpdesk_token: str
+) -> None:
+    count = HELPDESK_IDS_MAX + 1
+    for _ in range(count):
+        receive(rig, "eve@example.com", "bob@example.org", SPAM + b"\r\n")
+    until_blocking(lambda: len(queued(rig, "state=quarantined")) == count, "all are quarantined")
+    with page.another_window() as desk:
+        log_in(desk, f"{url_of(rig.nodes[0])}#mail?state=quarantined", helpdesk_token)
+        desk.wait_text("#search-status", f"{count} messages")
+        select_all_pages(desk, count)
+        desk.click("#mail-actions button", f"Release {count}")
+        confirm(desk, f"Release {count} messages?")
+        assert desk.text("#mail-outcome") == f"{count} messages released."
     until_blocking(lambda: not queued(rig), "all are delivered")
 
 
