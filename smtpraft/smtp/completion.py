@@ -24,7 +24,7 @@ from smtpraft.smtp.trace import HEADER_BYTES_SCANNED, scanned_header
 
 # Delivery repairs mbox `From ` lines and a byte order mark only directly below `Received:`, so they stay there.
 _BEGINNING: Final = re.compile(
-    rb"(?:(?:%b)?%b)*+(?:(?:%b)?(?=%b%b)|\Z|(?P<text>))" % (BOM, MBOX_LINE, BOM, NAME, COLON)
+    rb"(?>(?:%b)?%b)*+(?:(?:%b)?(?=%b%b)|\Z|(?P<text>))" % (BOM, MBOX_LINE, BOM, NAME, COLON)
 )
 
 

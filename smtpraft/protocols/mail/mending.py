@@ -35,7 +35,7 @@ MBOX_LINE: Final = rb"(?!From%b)>?From [^\n]*+\n" % COLON  # `From : …` is a f
 _BYTE_ORDER_MARK: Final = re.compile(rb"\A%b(?![ \t])" % BOM)  # before a blank, the line would continue our field
 _MBOX_LINES: Final = re.compile(rb"(?:%b)+" % MBOX_LINE)
 _MARKED_TOP: Final = re.compile(
-    rb"(?:(?:%b)?(?:(?i:received)%b|%b))*+(?:%b(?=%b%b))?" % (BOM, _FIELD_END, MBOX_LINE, BOM, NAME, COLON)
+    rb"(?>(?:%b)?(?:(?i:received)%b|%b))*+(?:%b(?=%b%b))?" % (BOM, _FIELD_END, MBOX_LINE, BOM, NAME, COLON)
 )
 END_OR_MENDED: Final = re.compile(
     rb"\n(?:(\r\n)|(?!%b%b|[ \t])|(?:[bB][cC][cC]|[cC][oO][nN][tT][eE][nN][tT]-[lL][eE][nN][gG][tT][hH]"

@@ -58,7 +58,7 @@ async def test_a_message_arrives_once_for_its_key_and_has_its_events(tmp_path: P
 
 async def test_a_key_holds_for_a_file_with_a_byte_order_mark_or_an_mbox_line(tmp_path: Path) -> None:
     async with shop(tmp_path) as it:
-        for beginning in (b"\xef\xbb\xbf", b"From shop Mon Jan  4 10:00:00 2027\n"):
+        for beginning in (b"\xef\xbb\xbf", b"From shop Mon Jan  4 10:00:00 2027\n", b"\xef\xbb\xbfFrom shop Mon\n"):
             text, fields = beginning + b"Subject: x\n\nHello\n", WHOLE | {"Idempotency-Key": "k"}
             status, first = await it.post(text, fields)
             assert status == 200
