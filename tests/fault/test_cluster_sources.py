@@ -109,7 +109,7 @@ async def test_each_message_leaves_from_its_source_through_retries_and_a_takeove
         troubles = (await first.api("/v1/overview"))["health"]["troubles"]
         assert not {"source", "way-out"} & {trouble["kind"] for trouble in troubles}
 
-        zone = await typed_at(first, f"{dns} example.org")
+        zone = await typed_at(first, dns.replace(" bounce.example.org", " example.org"))
         for address, name in BULK:
             assert f"{name}. IN A {address}" in zone.stdout
             assert f"IN PTR {name}." in zone.stdout
