@@ -41,3 +41,8 @@ def test_a_limit_is_a_constant_or_a_setting(what: str) -> None:
 
 def test_no_row_hides_another() -> None:
     assert len({what for what, _, _ in ROWS}) == len(ROWS)
+
+
+def test_times_are_shown_in_the_unit_of_their_constants() -> None:
+    """The figure is the constant's, so `240 minutes` would pass for 240 seconds."""
+    assert not [limit for limit in LIMITS.values() if re.search(r"\d (minute|hour|day)s?\b.*<!--.*_M?S\b", limit)]
