@@ -48,7 +48,13 @@ def list(commands: Commands) -> None:  # noqa: A001 - a declaration has the name
         examples=["smtpraft list show", "smtpraft list show block example.net"],
     )
     show.add_argument("name", metavar="NAME", nargs="?", help=_NAME)
-    show.add_argument("text", metavar="TEXT", nargs="?", default="", help="only those with TEXT in entry or comment")
+    show.add_argument(
+        "text",
+        metavar="TEXT",
+        nargs="?",
+        default="",
+        help="only the entries that contain or match TEXT, or whose comment has it",
+    )
     files = actions.add(
         "import",
         "cli.people.list_import:import_entries",
