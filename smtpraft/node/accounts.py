@@ -107,7 +107,10 @@ class Accounts:
             catch_up_all=self.catch_up_all,
             wait_settings=wait_settings,
         )
-        self._handlers = (people, imports, ListHandlers(lists, records, client.to_wall_ms, self.catch_up_all))
+        list_handlers = ListHandlers(
+            lists, records, client.to_wall_ms, self.catch_up_all, lambda: self._config.smtp.recipient_delimiter
+        )
+        self._handlers = (people, imports, list_handlers)
 
     async def catch_up_all(self) -> list[str]:
         """Wait until every member has applied all that is committed. Return those that did not confirm it in time."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from itertools import islice, takewhile
 from typing import Annotated, Final
 
@@ -35,6 +36,7 @@ from smtpraft.policy.rules.listindex import (
     key_of,
 )
 from smtpraft.policy.rules.lists import Lists
+from smtpraft.protocols.mail.mailbox import TAG_DELIMITER
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX
 
@@ -130,8 +132,10 @@ class ListHandlers(Handlers):
         records: Records,
         to_wall_ms: Callable[[int], int],
         catch_up_all: Callable[[], Awaitable[list[str]]],
+        delimiters: Callable[[], str],
     ) -> None:
-        """For `catch_up_all`, see `PeopleHandlers`."""
+        """For `catch_up_all`, see `PeopleHandlers`. `delimiters` returns `smtp.recipient_delimiter`."""
+        self._delimiters = delimiters
         self._lists = lists
         self._index = lists.index
         self._records = records
@@ -198,7 +202,8 @@ class ListHandlers(Handlers):
 
     def _block_warnings(self, entry: str) -> list[str]:
         index = self._index
-        find = index.of_client if is_network(entry) else index.of_address if "@" in entry else index.of_domain
+        of_address = partial(index.of_address, delimiters=self._delimiters())
+        find = index.of_client if is_network(entry) else of_address if "@" in entry else index.of_domain
         holders = index.of_pattern(entry) + find(entry)
         return [f"{entry} is still blocked: see `smtpraft list show {name}`" for name in BLOCKING if name in holders]
 
@@ -215,7 +220,8 @@ class ListHandlers(Handlers):
 
     def _page(self, query: ListEntriesQuery, keys: Sequence[str]) -> ListPageView:
         prefix, match = key_of(query.name, ""), query.match.lower()
-        matching = set(entries_matching(query.match))
+        is_suppression = query.name == SUPPRESSED and self._lists.is_suppressing  # its addresses are not local
+        matching = set(entries_matching(query.match, TAG_DELIMITER if is_suppression else self._delimiters()))
 
         def is_wanted(entry: str, comment: str) -> bool:
             return match in entry or match in comment.lower() or entry in matching

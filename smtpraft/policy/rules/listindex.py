@@ -206,7 +206,7 @@ def canonical_entry(text: str) -> str:
     return entry
 
 
-def entries_matching(text: str) -> list[str]:
+def entries_matching(text: str, delimiters: str) -> list[str]:
     """Return the entries that would match an address, a domain or a network, narrowest first. Other text has none.
 
     They explain a look-up to an operator. `ListIndex` does not build them, because it is on the path of mail.
@@ -220,7 +220,7 @@ def entries_matching(text: str) -> list[str]:
         wider = (network.supernet(new_prefix=length) for length in reversed(range(network.prefixlen)))
         return [entry, *map(str, wider)]
     domain = entry.rpartition("@")[2]
-    own = [] if entry.startswith(".") else [*mailbox_names(entry), f"@{domain}"]
+    own = [] if entry.startswith(".") else [*mailbox_names(entry, delimiters), f"@{domain}"]
     parents = [domain[at:] for at, character in enumerate(domain) if character == "."]
     return list(dict.fromkeys([*own, *parents]))
 

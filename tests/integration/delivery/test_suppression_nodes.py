@@ -183,4 +183,4 @@ async def test_the_help_desk_finds_the_entries_that_match_an_address(tmp_path: P
             assert [each["entry"] for each in page["entries"]] == [entry]
             status, refusal = await it.ask("/v1/lists/delete", {"name": "suppressed", "entries": [address]}, token)
             assert status == 404
-            assert f"matches it by {entry}:" in refusal["error"]
+            assert f"list show suppressed {address.lower()}" in refusal["error"]

@@ -64,13 +64,17 @@ def test_a_lookup_names_each_list_that_matches() -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["Ann+x@Example.NET", ANN, BOB, "ann@a.b.example.net", "mx.example.net", "192.0.2.1", "192.0.3.1", "2001:db8::1"],
+    [
+        *("Ann+x@Example.NET", "ann-x@example.net", ANN, BOB, "ann@a.b.example.net", "mx.example.net"),
+        *("192.0.2.1", "192.0.3.1", "2001:db8::1"),
+    ],
 )
-def test_the_entries_that_an_operator_is_shown_are_those_that_a_lookup_finds(text: str) -> None:
+@pytest.mark.parametrize("delimiters", ["+", "-", ""])
+def test_the_entries_that_an_operator_is_shown_are_those_that_a_lookup_finds(text: str, delimiters: str) -> None:
     entries = [ANN, "ann+x@example.net", "@example.net", ".example.net", ".net", "192.0.2.1", "192.0.2.0/24", "::/0"]
     index = ListIndex.of({entry: [entry] for entry in entries})
-    found = index.of_client(text) or (index.of_address(text) if "@" in text else index.of_domain(text))
-    assert set(entries_matching(text)).intersection(entries) == set(found)
+    found = index.of_client(text) or (index.of_address(text, delimiters) if "@" in text else index.of_domain(text))
+    assert set(entries_matching(text, delimiters)).intersection(entries) == set(found)
 
 
 def test_a_copy_is_right_although_the_lists_change_while_it_is_made() -> None:
