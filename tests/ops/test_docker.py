@@ -206,7 +206,7 @@ def test_an_upgrade_in_kubernetes_keeps_the_operators_changes() -> None:
     """The API server and the controllers run, but no pod does."""
     upgrade, undo, upgrade_domain, undo_domain, compare, apply = to_type("containers.md", "Upgrade in Kubernetes")
     networks = "192.168.0.0/16"
-    changes = re.findall(r"`(kubectl (?:set env|scale) .*?)`", prose("containers.md"))
+    changes = re.findall(r"\| `(kubectl (?:set env|scale) .*?)`", prose("containers.md"))  # those in the table
     with internet() as net:
         cluster = kubernetes.Kubernetes(net)
 
