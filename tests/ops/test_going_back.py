@@ -348,7 +348,8 @@ async def test_the_previous_release_exports_the_copies_of_the_hold_and_its_time_
         (node,) = site.nodes
 
         async def exported(name: str) -> dict[str, Any]:
-            return dict(json.loads(await typed(node, f"copies export {tmp_path}/{name}.tar -w json")))
+            printed = await typed(node, f"copies export {tmp_path}/{name}.tar -w json")
+            return dict(json.loads(printed.splitlines()[0]))  # the progress follows, from stderr
 
         routes = route_table({"store.example": store.url, "app.example": program.url})
         node.configure(smtp={"workers": workers}, delivery={"routes": routes})

@@ -142,6 +142,9 @@ async def test_the_first_mail_of_a_new_cluster_is_copied_once_the_level_has_rise
         await rig.queue.wait_empty()
         await until(lambda: copies.written_count == len(TEXTS), "the store's copies do not wait")
         assert all((path / str(name)).read_bytes().startswith(BEGINNINGS[1]) for name in file_names(path))
+        with monkeypatch.context() as patch:
+            patch.setattr(keeper, "CLOSE_S", 0.05)
+            assert (await copies.extent(60_000)).missed == 0, "an export during a hold warns of nothing"
         rig.level = Feature.PROGRAM_COPIES
         assert (await repost(copies, program.url)).posted == len(TEXTS)
     assert (copies.written_count, copies.missed_count) == (2 * len(TEXTS), 0)
