@@ -24,6 +24,7 @@ LEFT_OUT: Final = (
     *("/v1/members/remove", "/v1/leader/step-down", "/v1/events", "/v1/outcomes"),
     *("/v1/members/add", "/v1/members/replace", "/v1/members/rebuild", "/v1/members/reinstate"),
 )
+OTHER_LISTENER: Final = "/v1/messages"  # its description names a server of its own, which this node does not run
 
 
 async def test_a_live_node_answers_as_it_is_described(tmp_path: Path) -> None:
@@ -42,7 +43,7 @@ async def test_a_live_node_answers_as_it_is_described(tmp_path: Path) -> None:
                 "--no-color",
                 "--request-timeout=10",
                 "--suppress-health-check=all",
-                *(f"--exclude-path={path}" for path in LEFT_OUT),
+                *(f"--exclude-path={path}" for path in (*LEFT_OUT, OTHER_LISTENER)),
             ]
             done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, cwd=tmp_path)
             assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-2000:]

@@ -140,12 +140,17 @@ async def test_the_first_acme_files_are_used_without_a_new_order(
             await until((node.directory / "data/acme/certificate.pem").exists, f"{node.id} has a certificate", 90)
         for node in cluster.nodes:
             await stop(node)
+
+        def files(node: DemoNode) -> dict[str, bytes]:
             folder = node.directory / "data" / "acme"
-            before = {name: (folder / name).read_bytes() for name in ("account.key", "certificate.pem")}
-            await cluster.restart(node)
+            return {name: (folder / name).read_bytes() for name in ("account.key", "certificate.pem")}
+
+        written = [files(node) for node in cluster.nodes]
+        await cluster.start()
+        for node, before in zip(cluster.nodes, written, strict=True):
             assert await acme.state(node, "issued")
             assert await presented(node.smtp_port, client) == load_pem_x509_certificate(before["certificate.pem"])
-            assert before == {name: (folder / name).read_bytes() for name in before}
+            assert files(node) == before
         assert acme.pebble.issued == 3
 
 
