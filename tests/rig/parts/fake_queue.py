@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from smtpraft.spool.types import (
+    INDEX_MAX,
     TIME_MAX_MS,
     BodyPart,
     Changes,
@@ -22,6 +23,7 @@ from smtpraft.spool.types import (
     Recipient,
     RecipientState,
     id_of_number,
+    index_of,
     message_id,
     number_of,
 )
@@ -80,6 +82,7 @@ class FakeQueue:
         self.reads = 0
         self.found = 0
         self._callbacks: list[Callable[[Changes], None]] = []
+        self.first_own_index = INDEX_MAX
         self._committed_callbacks: list[Callable[[Sequence[MessageInfo]], None]] = []
         self._index = 0
         self._changed = asyncio.Event()
@@ -237,6 +240,7 @@ class FakeQueue:
     ) -> list[MessageInfo]:
         """Queue messages whose commands are committed, and not applied yet as far as `Changes` tell."""
         infos = [self.accept(each, content, silent=True, **envelope) for each in recipients]
+        self.first_own_index = min(self.first_own_index, index_of(infos[0].id))
         for callback in self._committed_callbacks:
             callback(infos)
         return infos

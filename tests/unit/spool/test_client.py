@@ -19,6 +19,7 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.types import (
     CHUNK_BYTES,
+    INDEX_MAX,
     Changes,
     Envelope,
     MessageInfo,
@@ -29,6 +30,7 @@ from smtpraft.spool.types import (
     deferred,
     delivered,
     failed,
+    index_of,
     is_full_page,
     message_id,
     number_of,
@@ -725,6 +727,14 @@ async def test_a_message_in_parts_is_announced_only_at_apply(
     await client.accept(ENVELOPE, [bytes(CHUNK_BYTES), b"more"], deadline_s=5)
     await asyncio.sleep(3 * client_module.GATHER_S)
     assert told == []
+
+
+@pytest.mark.parametrize("size_bytes", [1, 3 * CHUNK_BYTES])
+async def test_the_first_message_of_a_process_is_known_as_its_own(client: SpoolClient, size_bytes: int) -> None:
+    """Otherwise delivery gives it a trial run, which reads the whole text once more."""
+    assert client.first_own_index == INDEX_MAX
+    message = await client.accept(ENVELOPE, [bytes(size_bytes)], deadline_s=5)
+    assert client.first_own_index <= index_of(message)
 
 
 async def test_closing_ends_a_report_that_has_just_begun(client: SpoolClient) -> None:
