@@ -11,6 +11,7 @@ from typing import Final
 from smtpraft.protocols.mail.body import collapsed
 
 _PIECE_BYTES: Final = 64 * 1024  # a C call on this much holds the GIL for less than a millisecond
+_EMPTY_LINES: Final = b"\r\n" * (_PIECE_BYTES // 2 + 1)
 
 
 def relaxed_field(field: bytes) -> bytes:
@@ -38,7 +39,7 @@ def relaxed_text(blocks: Iterable[bytes]) -> Iterator[bytes]:
         end -= text.endswith(b"\r")
         end -= text.endswith(b" ", 0, end)
         held, text = text[end:], text[:end]
-        lines = text.rstrip(b"\r\n")
+        lines = b"" if _EMPTY_LINES.startswith(text) else text.rstrip(b"\r\n")  # `rstrip` is slow on a long run
         if lines:
             while line_ends > _PIECE_BYTES:
                 yield b"\r\n" * _PIECE_BYTES
