@@ -20,12 +20,12 @@ from smtpraft.config import RouteSettings
 from smtpraft.delivery import dispatcher, queues
 from smtpraft.delivery.couriers import local, simple
 from smtpraft.delivery.couriers import smtp as smtp_courier
-from smtpraft.delivery.poison.guard import PoisonGuard
 from smtpraft.delivery.routes import routes_of
 from smtpraft.delivery.schedule.destination import AWAITING_TRIAL_MAX
 from smtpraft.delivery.smtp.sites import Sites
 from smtpraft.delivery.texts import memory, parts, stored
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
+from smtpraft.spool.types import INDEX_MAX
 from tests.integration.delivery.failing_sandbox import Scripted
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.integration.delivery.office import STRANGER, TRUSTED, NotifyingQueue
@@ -378,7 +378,8 @@ async def test_thousands_of_large_jobs_are_set_aside_once_and_none_is_forgotten(
 def all_is_suspect(rig, monkeypatch):
     """As after a restart. Name it before `site`."""
     rig.sandbox = Scripted()
-    monkeypatch.setattr(PoisonGuard, "accepted", lambda self, message: None)
+    never = property(lambda self: INDEX_MAX, lambda self, index: None)
+    monkeypatch.setattr(type(rig.queue), "first_own_index", never, raising=False)
 
 
 async def test_trial_runs_of_large_mail_do_not_close_the_destination(all_is_suspect, site):

@@ -137,7 +137,7 @@ def test_the_records_cover_every_address_and_domain(capsys: Capture) -> None:
     assert records["2.113.0.203.in-addr.arpa", "PTR"] == ["b.example.com."]
     for name in ("example.org", "xn--bcher-kva.example"):
         assert records[name, "MX"] == ["10 a.example.org.", "10 b.example.com."]
-        assert records[name, "TXT"] == ["v=spf1 ip4:203.0.113.1 ip6:2001:db8::1 ip4:203.0.113.2 ~all"]
+        assert records[name, "TXT"] == ["v=spf1 ip4:203.0.113.1 ip4:203.0.113.2 ip6:2001:db8::1 ~all"]
         assert {(f"_dmarc.{name}", "TXT"), (f"s1._domainkey.{name}", "TXT")} <= records.keys()
     assert "arpa" not in (DIRECTORY / "dns.zone").read_text()
 
