@@ -8,9 +8,10 @@ from typing import NamedTuple
 from smtpraft.cli.settings.effective import InEffect, own_status
 from smtpraft.cluster.base.level import FIRST, PREVIOUS
 from smtpraft.config import ConfigError
+from smtpraft.control.bundle import LATER_SETTINGS
 from smtpraft.control.route_levels import level_needed
 from smtpraft.node import hold_level
-from smtpraft.settings.loading import Loaded
+from smtpraft.settings.loading import DOCUMENT, Loaded
 from smtpraft.setup.checks.unit import owner_may_read
 
 
@@ -66,3 +67,14 @@ def early_routes(settings: InEffect) -> list[str]:
     else:
         return []
     return [f"delivery.routes: a route needs level {needed}, but {state}; add it when the upgrade is finished"]
+
+
+def later_settings(settings: InEffect) -> list[str]:
+    """Warn of the node's own settings that the previous release does not know, while a hold keeps the way back open."""
+    loaded = settings.loaded
+    written = [name for name in sorted(LATER_SETTINGS) if loaded.sources[name] not in ("default", DOCUMENT)]
+    hold = hold_level.read(loaded.config.node.data_dir)
+    if not written or hold is None or max(hold, reached_level(loaded).level) > PREVIOUS:
+        return []
+    advice = "the previous release does not start with it; remove it before you go back"
+    return [f"{loaded.sources[name]}: {name}: {advice}" for name in written]

@@ -73,6 +73,21 @@ def test_a_route_that_is_too_early_but_stops_no_start_gets_a_warning(tmp_path, c
 
 
 @pytest.mark.parametrize(
+    ("level", "hold", "warns"), [(8, "1", True), (None, "1", True), (8, "9", False), (9, "1", False), (8, None, False)]
+)
+def test_a_setting_that_bars_the_way_back_gets_a_warning_during_a_hold(tmp_path, capsys, level, hold, warns) -> None:
+    if level:
+        store_level(tmp_path, level)
+    if hold:
+        (tmp_path / "hold-level").write_text(hold)
+    status, said = check(tmp_path, 'delivery.suppress_s = "30d"', capsys)
+    assert (status, "node.toml:3: delivery.suppress_s: the previous release" in " ".join(said.split())) == (
+        Exit.OK,
+        warns,
+    )
+
+
+@pytest.mark.parametrize(
     ("level", "toml", "warns"), [(1, PEERS, True), (7, PEERS, True), (8, PEERS, False), (7, "", False)]
 )
 def test_a_stopped_cluster_below_the_floor_is_told_to_stop_all_nodes(tmp_path, capsys, level, toml, warns) -> None:
