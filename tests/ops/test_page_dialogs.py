@@ -162,6 +162,7 @@ def test_an_alias_that_a_colleague_has_changed_is_not_deleted_unseen(page: Page,
 
 def test_explain_takes_addresses_with_names(page: Page, rig: PageCluster) -> None:
     visit(page, rig, "mail/explain")
+    assert page.run("addresses('a@x.example <a@x.example>, b@x.example')") == ["a@x.example", "b@x.example"]
     for name, value in (("sender", "Ann Poe <ann@example.net>"), ("recipients", "Carl Doe <carl@example.org>")):
         page.enter(f"#explain-form [name={name}]", value)
     page.enter("#explain-form [name=client]", "192.0.2.1")

@@ -570,6 +570,22 @@ def test_mail_for_a_suspended_destination_says_so_and_offers_no_retry(
     assert f"<client@{PAUSED}>: waits {reason}" in capsys.readouterr().out
 
 
+def test_a_retry_of_all_skips_the_mail_for_a_suspended_destination(page: Page, rig: PageCluster) -> None:
+    skipped = "Skipped: 2 messages whose delivery is suspended or stopped."
+    for _ in range(2):
+        relay(rig, "shop@example.org", [f"client@{PAUSED}"])
+    visit(page, rig, "mail?state=waiting")
+    page.click("#mail-actions button", "Retry all 2…")
+    page.wait_text("#mail-outcome", f"There is nothing to retry. {skipped}")
+    rig.relay.rule = by_recipient
+    message = relay(rig, "shop@example.org", ["ann@often.example"])
+    until_blocking(lambda: queued(rig, "state=deferred") == [message], "a deferral")
+    page.click("#mail-actions button", "Retry all 3…")
+    page.wait_text("#change[open] .callout", skipped)
+    confirm(page, "Retry 1 message?")
+    assert page.text("#mail-outcome") == "1 message retried."
+
+
 def test_a_story_of_100_deferrals_begins_with_the_present_and_folds_equal_steps(page: Page, rig: PageCluster) -> None:
     rig.relay.rule = by_recipient
     message = relay(rig, "shop@example.org", ["ann@often.example"])

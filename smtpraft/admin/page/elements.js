@@ -105,7 +105,8 @@ function whenTyped(id, load) {
 
 // ---- addresses as people paste them ----
 // Returns the address in `Ann <ann@example.org>`, or else the text itself. A quoted name or local part may have any character.
-const withoutName = (text) => /^(?:"(?:\\.|[^"\\])*"|[^"<@])*<([^<>]+)>\s*$/.exec(text)?.[1].trim() ?? text.trim();
+// Another name has no `@`, unless it is the address itself.
+const withoutName = (text) => (/^(?:"(?:\\.|[^"\\])*"|[^"<@])*<([^<>]+)>\s*$/.exec(text) ?? /^\s*([^\s<]+)\s*<\1>\s*$/.exec(text))?.[1].trim() ?? text.trim();
 // Returns the addresses in a list. Commas, semicolons and lines separate them, and so do spaces outside of a name.
 function addresses(text) {
   const entries = text.match(/(?:"(?:\\.|[^"\\\n])*"|[^\n,;])+/g) ?? [];

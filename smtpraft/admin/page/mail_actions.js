@@ -106,13 +106,15 @@ function aboutMessages(name, messages) {
 async function askForMatching(name) {
   const list = mailList, filter = filterFor(list, name), asking = list.asking = {};
   const isWanted = () => list === mailList && list.asking === asking && shownPanel === "mail" && !document.querySelector("dialog[open]");
-  const listed = await listMatching(filter, isWanted), messages = listed.messages?.filter(MAIL_ACTIONS[name].allows), ids = messages?.map((mail) => mail.id);
+  const listed = await listMatching(name === "flush" ? { ...filter, groups: 1 } : filter, isWanted), messages = listed.messages?.filter(MAIL_ACTIONS[name].allows), ids = messages?.map((mail) => mail.id);
   // The node decides what a release skips, by the rule of a release by filter.
   const tried = listed.ok && name === "release" && isWanted() ? await changeMail(name, ids, { filter, isDryRun: true }) : { ok: true, matched: ids?.length, skipped: {} };
   if (!isWanted()) { if (list === mailList && list.asking === asking) setText($("mail-outcome"), ""); return; }
   if (!listed.ok || !tried.ok) { reportMail(errorOf(listed.ok ? tried : listed), "bad"); return; }
   const skipped = Object.entries(tried.skipped), count = countToChange(tried), skippedCount = tried.matched - count;
-  const skippedText = skippedCount ? `Skipped, and still held: ${skipped.map(([why, some]) => `${whole(some)} ${SKIPPED_AS[why] ?? why}`).join(", ")}. To release such mail, select it, or list it by its own state or login.` : "";
+  const untriableCount = listed.messages.filter(isUntriable).length;
+  const skippedText = skippedCount ? `Skipped, and still held: ${skipped.map(([why, some]) => `${whole(some)} ${SKIPPED_AS[why] ?? why}`).join(", ")}. To release such mail, select it, or list it by its own state or login.`
+    : untriableCount ? `Skipped: ${messageCount(untriableCount)} whose delivery is suspended or stopped.` : "";
   if (!count) { reportMail(`There is nothing to ${MAIL_ACTIONS[name].verb.toLowerCase()}. ${skippedText}`, "warn"); return; }
   setText($("mail-outcome"), "");
   const shown = [
@@ -130,7 +132,9 @@ async function listMatching(filter, isWanted) {
     setText($("mail-outcome"), `Listing the messages… ${messages.length ? whole(messages.length) : ""}`);
     const page = await talk(`/v1/queue?${new URLSearchParams({ ...filter, after, order: "newest", limit: LISTED_AT_ONCE, recipients: 0 })}`);
     if (!page.ok) return page;
-    for (const { id, state, held_as: heldAs, is_user_disabled: isDisabled } of page.messages) messages.push({ id, state: QUEUE_STATES[state], held_as: heldAs, is_user_disabled: isDisabled });
+    for (const { id, state, held_as: heldAs, is_user_disabled: isDisabled, recipient_groups: groups } of page.messages) {
+      messages.push({ id, state: QUEUE_STATES[state], held_as: heldAs, is_user_disabled: isDisabled, recipient_groups: groups });
+    }
     after = page.next;
   }
   return { ok: true, messages };
