@@ -23,7 +23,7 @@ START_S: Final = 60.0
 
 
 @contextmanager
-def offline(directory: Path) -> Iterator[Callable[[str], str]]:
+def offline(directory: Path) -> Iterator[Callable[..., str]]:
     """Yield the function that runs commands there; end all that they started. `directory`/share is /mnt there."""
     if os.geteuid() != 0:
         pytest.skip("a machine of its own takes root")
@@ -49,7 +49,7 @@ def offline(directory: Path) -> Iterator[Callable[[str], str]]:
         process.wait()
 
 
-def _run(first: str, root: Path, script: str) -> str:
+def _run(first: str, root: Path, script: str, limit_s: float = SCRIPT_S) -> str:
     """Run commands as root; return what they printed. The first that fails ends them."""
     path = f"PATH={Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
     inside = ["nsenter", "-t", first, "-m", "-n", "-p", "--", "chroot", str(root), "env", "-i", "HOME=/root", path]
@@ -59,7 +59,7 @@ def _run(first: str, root: Path, script: str) -> str:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=SCRIPT_S,
+        timeout=limit_s,
         check=False,
     )
     assert done.returncode == 0, f"exit status {done.returncode}\n{done.stdout[-4000:]}"

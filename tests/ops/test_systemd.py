@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -52,6 +53,10 @@ def send(booted: Machine) -> None:
     """A message through port 25."""
     program = ("smtpraft", "sendmail", "--servers", "127.0.0.1:25", "-i", "you@example.org")
     booted.run(*program, given="Subject: hello\n\nIt works.\n")
+
+
+def test_the_package_runs_the_demo_compiled(booted: Machine) -> None:
+    assert json.loads(booted.type("smtpraft demo -w json"))["compiled"] is True
 
 
 def test_a_node_starts_serves_and_is_known_to_be_ready(booted: Machine) -> None:
