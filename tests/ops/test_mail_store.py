@@ -412,9 +412,10 @@ def test_a_domain_is_added_in_the_way_of_this_cluster(domain: Domain, containers
 
 
 def test_all_mail_comes_back_after_the_loss_of_the_stores_machine(
-    domain: Domain, containers: dict[str, Container], images: Path, tmp_path: Path
+    domain: Domain, containers: dict[str, Container], request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     """docs/containers.md, "Rebuild the store". `docker exec` stands in for `kubectl exec`, and the test for `scp`."""
+    images = request.getfixturevalue("images")  # as an argument, it would be built before `containers` can skip
     net, nodes = domain.internet, domain.internet.machines[:3]
     steps = to_type("containers.md", "Rebuild the store")
     export, unpack_all, restore, resume = steps[4:] if domain.cluster else steps[:4]
