@@ -45,8 +45,8 @@ def steps_for_settings(loaded: Loaded) -> Iterator[str]:
     has_store = routes.smtp_stores or any(each.transport is RouteKind.LMTP for each in routes.servers)
     if (has_store or programs) and loaded.sources["delivery.mailbox_copies_s"] == "default":
         yield (
-            "each node keeps the mail that it delivers to your mail store or program for three days; to keep none, "
-            "set delivery.mailbox_copies_s to 0 before you restart the node"
+            "each node keeps the mail that it delivers to your mail store for three days, and from level 9 on also "
+            "a program's mail; to keep none, set delivery.mailbox_copies_s to 0 before you restart the node"
         )
     for program in programs:
         yield (

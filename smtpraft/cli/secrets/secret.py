@@ -24,13 +24,8 @@ def set_secret(client: ApiClient, arguments: Namespace) -> int:
     result = result_of(client.request("POST", "/v1/secrets/set", body))
     if routes := ", ".join(result["routes"]):
         return show(arguments.write_out, result, f"The secret {name} is stored, and in use for mail to {routes}.")
-    return show(
-        arguments.write_out,
-        result,
-        f"The secret {name} is stored. No route uses it yet; name it in one with `smtpraft config edit`:",
-        "",
-        f'  {{ domain = "*", to = "smtps://relay.example.net", user = "me", password_secret = "{name}" }}',
-    )
+    advice = f'No route uses it yet: write `password_secret = "{name}"` into one.'
+    return show(arguments.write_out, result, f"The secret {name} is stored. {advice}")
 
 
 def list_secrets(client: ApiClient, arguments: Namespace) -> int:
