@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from asyncio import _get_running_loop as running_loop
 from asyncio import _set_running_loop as set_running_loop
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
@@ -157,7 +158,12 @@ class VirtualLoop:
             self._ready.append(call)
         return call
 
-    call_soon_threadsafe = call_soon
+    def call_soon_threadsafe(self, callback: Callable[..., object], *args: Any, context: object = None) -> Any:
+        # Simulated threads run on this loop. Python 3.15's `wrap_future` then passes a result on at once, and 3.11's
+        # comes here. A seed must have one history on both.
+        if getattr(callback, "__name__", "") == "_set_state" and running_loop() is self.as_asyncio:
+            return callback(*args)
+        return self.call_soon(callback, *args)
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: object = None) -> Any:
         call = Call(callback, args)

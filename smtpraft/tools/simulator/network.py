@@ -132,7 +132,9 @@ class Network:
         if self._late_mail and frame.kind in PROPOSALS and self._random.random() < 0.4:
             # Delay a proposal until about when its proposer gives up, so that it may arrive after its own cancellation.
             delay += self._random.randrange(200 * MS, 1500 * MS)
-        elif self._in_order:
+        elif self._in_order or self.streams.line_bits_per_s:
+            # A narrow line keeps the order, as TCP does. Each swap makes the leader send its window again, so constant
+            # swaps would fill the line.
             now = self._timeline.now
             at = max(now + delay, self._last_at.get(link, 0))
             self._last_at[link] = at
