@@ -54,7 +54,7 @@ def test_the_mail_of_a_domain_passes_all_checks_of_both_systems() -> None:
 
 def test_all_keyed_mail_arrives_through_both_systems() -> None:
     tables = trial("benches.system", "--only=real.keyed")
-    assert all(f"`{row}`: " in tables for row in KEYED)
+    assert all(f"`{row}`: " in tables for row in KEYED if row != "no-key")  # the others are divided by that one
 
 
 def test_all_mail_reaches_the_program_and_each_delivery_to_the_store_has_its_copy() -> None:
