@@ -256,7 +256,7 @@ async def test_further_corrections_reach_nobody_twice(
         await site.send("wrong@lan.example", INFO)
         for target in ("wrong2@far.example", "wrong3@far.example", "ben@far.example"):
             await site.post("aliases/put", name=INFO, targets=[ANN, target])
-            assert await site.release(capsys) == ["wrong2@far.example" if is_older else target]
+            assert await site.release(capsys) == [target]
 
 
 @pytest.mark.parametrize("other", ["wrong1@far.example", "team@example.org"])
@@ -313,14 +313,13 @@ async def test_trace_names_each_end(
 ) -> None:
     rules = (
         RuleSettings(recipient=["silent@example.org"], discard=True),
-        RuleSettings(recipient=["copied@far.example"], copy_to=["wrong-copy@far.example"]),
         RuleSettings(recipient=["held@far.example"], quarantine=True),
     )
     async with running(tmp_path, *rules) as site:
         client, port = site.daemon.client, site.daemon.mail.smtp.addresses[0][1]
         for name in ("null", "forged", "moved"):
             await site.post("aliases/put", name=f"{name}@example.org", targets=[f"wrong-{name}@far.example"])
-        await site.send(ANN, ["silent@example.org", "copied@far.example", "x@void.example", "wrong-told@far.example"])
+        await site.send(ANN, ["silent@example.org", "taken@far.example", "x@void.example", "wrong-told@far.example"])
         await site.send(ANN, "x@bench.invalid")
         for _ in range(2):
             await asyncio.to_thread(send, port, ANN, "twice@far.example", "Idempotency-Key: 1\r\n\r\n")
@@ -346,7 +345,7 @@ async def test_trace_names_each_end(
         await client.expire_quarantined(-1000)
 
         expected = {
-            "copied@far.example": [],
+            "taken@far.example": [],
             "wrong-told@far.example": [],
             "moved@example.org": [],
             "silent@example.org": [End.RULE],
@@ -354,7 +353,6 @@ async def test_trace_names_each_end(
             "x@void.example": [End.DISCARD_ROUTE],
             "x@bench.invalid": [End.BENCH],
             "wrong-never@far.example": [End.NOT_REQUESTED],
-            "wrong-copy@far.example": [End.HIDDEN_COPY],
             "wrong-silent@far.example": [End.NOTIFICATION_DISCARDED],
             "wrong-void@far.example": [End.NOTIFICATION_DISCARDED],
             "null@example.org": [End.NO_SENDER],
@@ -366,7 +364,8 @@ async def test_trace_names_each_end(
             "held@far.example": [End.QUARANTINE_EXPIRED],
         }
         assert {address: await site.ends(address) for address in expected} == expected
-        assert set(End).difference(*expected.values()) == {End.FILTER, End.LOOP}, "these have their own tests"
+        others = set(End).difference(*expected.values())
+        assert others == {End.FILTER, End.LOOP, End.HIDDEN_COPY}, "these have their own tests"
         printed = (await typed(capsys, "trace", "null@example.org", "--endpoints", endpoint(site.daemon)))[1]
         assert "<wrong-null@far.example>: there is no sender to notify [end: no-sender]" in printed
 
