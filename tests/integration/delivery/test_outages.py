@@ -12,6 +12,9 @@ from tests.rig.parts.delivery import A, DeliveryRig
 from tests.rig.ports import reserved_port
 from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Sink
 
+PART = (b"y" * 998 + b"\r\n") * 40
+"""Near the smallest part in which a node stores a long text."""
+
 
 @pytest.mark.virtual_time
 async def test_a_dead_destination_is_probed_and_does_not_stall_the_others(rig: DeliveryRig) -> None:
@@ -145,7 +148,7 @@ async def test_a_backlog_for_one_destination_leaves_room_for_another(rig: Delive
 
 @pytest.mark.nodes
 async def test_big_messages_share_a_bounded_memory(rig: DeliveryRig) -> None:
-    body = [b"Subject: x\r\n\r\n", *[b"y" * 998 + b"\r\n"] * 24_000]
+    body = [b"Subject: x\r\n\r\n", *[PART] * 600]
     most = 0
 
     def rule(stage: str, said: str) -> str:
@@ -165,7 +168,7 @@ async def test_big_messages_share_a_bounded_memory(rig: DeliveryRig) -> None:
 
 @pytest.mark.nodes
 async def test_large_messages_that_hang_at_one_destination_leave_memory_for_another(rig: DeliveryRig) -> None:
-    body = [b"Subject: x\r\n\r\n", *[b"y" * 998 + b"\r\n"] * 10_000]
+    body = [b"Subject: x\r\n\r\n", *[PART] * 250]
     async with (
         Sink(lambda stage, said: HANG if stage == "text" else OK) as stuck,
         Sink() as alive,
