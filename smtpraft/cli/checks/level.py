@@ -74,7 +74,10 @@ def later_settings(settings: InEffect) -> list[str]:
     loaded = settings.loaded
     written = [name for name in sorted(LATER_SETTINGS) if loaded.sources[name] not in ("default", DOCUMENT)]
     hold = hold_level.read(loaded.config.node.data_dir)
-    if not written or hold is None or max(hold, reached_level(loaded).level) > PREVIOUS:
+    if not written or hold is None:
+        return []
+    can_go_back = hold <= PREVIOUS and reached_level(loaded).level <= PREVIOUS
+    if not can_go_back:
         return []
     advice = "the previous release does not start with it; remove it before you go back"
     return [f"{loaded.sources[name]}: {name}: {advice}" for name in written]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import smtplib
 import threading
 from pathlib import Path
 
@@ -15,14 +14,10 @@ from smtpraft.spool.recordclient import Records
 from smtpraft.spool.types import Changes
 from tests.rig.cluster.daemon import ask, started
 from tests.rig.servers.smtp_server import Sink
+from tests.rig.smtp_client import send
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.nodes
-
-
-def send(address: tuple[str, int], recipient: str) -> None:
-    with smtplib.SMTP(*address, timeout=LIMIT_S) as client:
-        client.sendmail("ann@example.org", [recipient], b"Subject: hello\r\n\r\nHello\r\n")
 
 
 async def test_a_suspension_that_comes_in_a_snapshot_holds_for_new_mail(
@@ -45,9 +40,10 @@ async def test_a_suspension_that_comes_in_a_snapshot_holds_for_new_mail(
             load, may_load = Records._load, threading.Event()
             monkeypatch.setattr(Records, "_load", lambda records: may_load.wait(LIMIT_S) and load(records))
             node.mail._client._publish(Changes(node.node.status().applied_index, resync=True, is_snapshot=True))
+            port = node.mail.smtp.addresses[0][1]
             try:
                 for recipient in ("bob@a.example", "bob@b.example"):
-                    await asyncio.to_thread(send, node.mail.smtp.addresses[0], recipient)
+                    await asyncio.to_thread(send, port, "ann@example.org", recipient, "Subject: hello\r\n\r\nHello\r\n")
             finally:
                 may_load.set()
             await other.wait_received(1)
