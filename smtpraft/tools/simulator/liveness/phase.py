@@ -5,7 +5,7 @@ Then a minority dies or falls sick for good. Nothing else is reset, so every nod
 
 V1  Within `ACCEPT_S`, all voters of the sound majority accept two messages in a row; without mail, writes.
 V2  Then all accepted mail arrives within `ARRIVE_S`, also that of the minority.
-V3  Leadership does not race: a second has at most `ELECTIONS_MAX` elections, whatever happens.
+V3  Leadership does not race: a second has at most `ELECTIONS_MAX` elections, and one for each ordered transfer.
 
 Time does not count while a narrow link carries a backlog, or while the operator's order to stand aside is in the way.
 These excuses end after `EXCUSED_S_MAX`, plus the time that the link needs to carry once what a sound node had missed.
@@ -61,6 +61,8 @@ class Liveness:
         self._elections: deque[int] = deque(maxlen=S // STEP_US)
         self._forced_term = 0
         """The last term in which a campaign that a planned fault has begun can still be won."""
+        self._transfers = 0
+        """The ordered transfers that no election has followed yet."""
 
     def run(self) -> None:
         """Run the phase, and then cure all machines."""
@@ -115,6 +117,7 @@ class Liveness:
         if kind in ORDERS:
             for host in hosts:
                 give_order(self._world, self._random, kind, host)
+                self._transfers += kind == "transfer"
         else:
             cures = [self._strike(host, kind) for host in hosts]
             self._wait(length_us)
@@ -186,7 +189,9 @@ class Liveness:
             before = self._world.elections
             self._world.wait(STEP_US)
             won = sum(term > self._forced_term for term in self._world.election_terms[before:])
-            self._elections.append(won * self._world.calm)
+            ordered = min(won, self._transfers)
+            self._transfers -= ordered
+            self._elections.append((won - ordered) * self._world.calm)
             if sum(self._elections) > ELECTIONS_MAX:
                 raise Violation("V3", f"{sum(self._elections)} elections in a second: {self._states()}")
 
