@@ -113,7 +113,9 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def running(directory: Path, *rules: RuleSettings, send_as: str = "", **smtp: Any) -> AsyncIterator[Site]:
+async def running(
+    directory: Path, *rules: RuleSettings, send_as: str = "", delivery: dict[str, Any] | None = None, **smtp: Any
+) -> AsyncIterator[Site]:
     store = Sink(lambda stage, said: "550 5.1.1 unknown" if stage == "rcpt" and said != ANN else OK, lmtp=True)
     relay = Sink(lambda stage, said: "550 5.1.1 unknown" if stage == "rcpt" and said.startswith("wrong") else OK)
     async with store, relay:
@@ -129,7 +131,7 @@ async def running(directory: Path, *rules: RuleSettings, send_as: str = "", **sm
                 rules=list(rules),
                 **smtp,
             ),
-            delivery=DeliverySettings(routes=routes),
+            delivery=DeliverySettings(routes=routes, **delivery or {}),
             admin=AdminSettings(listen="127.0.0.1:0"),
         )
         with pytest.MonkeyPatch.context() as patch:
@@ -368,6 +370,14 @@ async def test_trace_names_each_end(
         assert others == {End.FILTER, End.LOOP, End.HIDDEN_COPY}, "these have their own tests"
         printed = (await typed(capsys, "trace", "null@example.org", "--endpoints", endpoint(site.daemon)))[1]
         assert "<wrong-null@far.example>: there is no sender to notify [end: no-sender]" in printed
+
+
+async def test_trace_names_a_hidden_copy_that_has_expired_and_its_sender_hears_nothing(tmp_path: Path) -> None:
+    rule = RuleSettings(recipient=["ben@far.example"], copy_to=["wrong-copy@far.example"])
+    async with running(tmp_path, rule, delivery={"expire_s": 1, "retry_s": [0.2]}) as site:
+        await site.send(ANN, "ben@far.example")
+        assert await site.ends("wrong-copy@far.example") == [End.HIDDEN_COPY]
+        assert ([mail.recipients for mail in site.relay.received], site.store.received) == ([["ben@far.example"]], [])
 
 
 async def test_trace_names_a_recipient_that_a_filter_has_removed(tmp_path: Path) -> None:
