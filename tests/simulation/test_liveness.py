@@ -53,16 +53,18 @@ def test_a_link_that_stays_full_of_other_bytes_is_a_violation(behind):
     assert (world.timeline.now - begun_us) // S == ACCEPT_S + EXCUSED_S + BACKLOG_S
 
 
-@pytest.mark.parametrize(("handovers", "is_race"), [(7, False), (8, True)])
-def test_each_ordered_transfer_excuses_one_election(calm, monkeypatch, handovers, is_race):
+@pytest.mark.parametrize(
+    ("after_us", "handovers", "is_race"), [(0, 7, False), (0, 8, True), (phase.TRANSFER_US, 5, True)]
+)
+def test_each_ordered_transfer_excuses_one_election_for_a_while(calm, monkeypatch, after_us, handovers, is_race):
     """Three transfers are ordered. The test hands over in the operator's place, so that the count is exact."""
     monkeypatch.setattr(phase, "give_order", lambda *_: None)
     world, leader, (other, _) = calm()
     liveness = phase.Liveness(world, world.faults, world.workload, None)
     for number in range(handovers):
-        world.timeline.after((1 + number) * 100 * MS, leader.process.transfer, other.id)
+        world.timeline.after(after_us + (1 + number) * 100 * MS, leader.process.transfer, other.id)
         leader, other = other, leader
     before = world.elections
     with pytest.raises(Violation, match="5 elections in a second") if is_race else nullcontext():
-        liveness._pass_through("transfer", list(world.hosts.values()), 0, rests_us=(1 * S,))
+        liveness._pass_through("transfer", list(world.hosts.values()), 0, rests_us=(after_us + 1 * S,))
     assert world.elections - before == handovers

@@ -1,7 +1,8 @@
 """The network between nodes. It delays, drops, duplicates and reorders frames, and cuts links in one or both ways.
 
 Frames are bytes, as on a real wire, so nodes share no objects. TCP would hide some of these faults, but the core must
-not depend on that.
+not depend on that. Only the appends on a narrow line keep their order, as on their one real connection: after each
+swap of two appends the leader sends its window again, so constant swaps would fill the line.
 """
 
 from __future__ import annotations
@@ -132,9 +133,7 @@ class Network:
         if self._late_mail and frame.kind in PROPOSALS and self._random.random() < 0.4:
             # Delay a proposal until about when its proposer gives up, so that it may arrive after its own cancellation.
             delay += self._random.randrange(200 * MS, 1500 * MS)
-        elif self._in_order or self.streams.line_bits_per_s:
-            # A narrow line keeps the order, as TCP does. Each swap makes the leader send its window again, so constant
-            # swaps would fill the line.
+        elif self._in_order or (self.streams.line_bits_per_s and frame.kind in APPENDS):
             now = self._timeline.now
             at = max(now + delay, self._last_at.get(link, 0))
             self._last_at[link] = at

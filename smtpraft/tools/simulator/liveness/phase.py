@@ -20,6 +20,7 @@ from itertools import pairwise
 from random import Random
 from typing import Final
 
+from smtpraft.cluster.operations.changes import CHANGE_S
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.faults import Faults
 from smtpraft.tools.simulator.host import Host
@@ -39,6 +40,7 @@ ELECTIONS_MAX: Final = 4
 STEP_US: Final = 100 * MS
 PROBE_US: Final = 1 * S
 PLANNED_US: Final = 2 * S
+TRANSFER_US: Final = int(CHANGE_S * S)  # an order may wait for a leader
 TROUBLES: Final = (*COST_LEADERSHIP, "full", "nearly-full", "dead")
 LENGTHS_US: Final = (300 * MS, 4 * S, 6 * S)  # a link test takes 2 to 4 s
 RESTS_US: Final = (0, 1 * S, 2 * S)
@@ -61,8 +63,8 @@ class Liveness:
         self._elections: deque[int] = deque(maxlen=S // STEP_US)
         self._forced_term = 0
         """The last term in which a campaign that a planned fault has begun can still be won."""
-        self._transfers = 0
-        """The ordered transfers that no election has followed yet."""
+        self._transfers: list[int] = []
+        """For each ordered transfer that no election has followed yet, until when it excuses one."""
 
     def run(self) -> None:
         """Run the phase, and then cure all machines."""
@@ -117,7 +119,8 @@ class Liveness:
         if kind in ORDERS:
             for host in hosts:
                 give_order(self._world, self._random, kind, host)
-                self._transfers += kind == "transfer"
+                if kind == "transfer":
+                    self._transfers.append(self._world.timeline.now + TRANSFER_US)
         else:
             cures = [self._strike(host, kind) for host in hosts]
             self._wait(length_us)
@@ -189,9 +192,9 @@ class Liveness:
             before = self._world.elections
             self._world.wait(STEP_US)
             won = sum(term > self._forced_term for term in self._world.election_terms[before:])
-            ordered = min(won, self._transfers)
-            self._transfers -= ordered
-            self._elections.append((won - ordered) * self._world.calm)
+            ordered = [until_us for until_us in self._transfers if until_us >= timeline.now]
+            self._transfers = ordered[won:]
+            self._elections.append(max(0, won - len(ordered)) * self._world.calm)
             if sum(self._elections) > ELECTIONS_MAX:
                 raise Violation("V3", f"{sum(self._elections)} elections in a second: {self._states()}")
 
