@@ -79,5 +79,5 @@ def later_settings(settings: InEffect) -> list[str]:
     can_go_back = hold <= PREVIOUS and reached_level(loaded).level <= PREVIOUS
     if not can_go_back:
         return []
-    advice = "the previous release does not start with it; remove it before you go back"
+    advice = 'the previous release does not start with it; see "Go back" in `smtpraft help manual operations`'
     return [f"{loaded.sources[name]}: {name}: {advice}" for name in written]

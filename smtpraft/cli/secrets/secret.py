@@ -24,7 +24,7 @@ def set_secret(client: ApiClient, arguments: Namespace) -> int:
     result = result_of(client.request("POST", "/v1/secrets/set", body))
     if routes := ", ".join(result["routes"]):
         return show(arguments.write_out, result, f"The secret {name} is stored, and in use for mail to {routes}.")
-    advice = f'No route uses it yet: write `password_secret = "{name}"` into one.'
+    advice = f'No route uses it yet: write `password_secret = "{name}"` into one, with `smtpraft config edit`.'
     return show(arguments.write_out, result, f"The secret {name} is stored. {advice}")
 
 
