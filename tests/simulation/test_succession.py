@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.cluster.health import succession
 from smtpraft.cluster.membership.placement import SURVEY_EVERY_S
-from smtpraft.cluster.network.stall_frames import Cause
+from smtpraft.cluster.network.stall_frames import FRAME_PADDING, Cause
 from smtpraft.cluster.network.wire import FRAME_APP
 from smtpraft.consensus import Role
 from smtpraft.tools.simulator.liveness.operator import give_order
@@ -219,3 +219,21 @@ def test_a_node_that_cannot_store_its_vote_spoils_no_election(calm):
             break
     world.wait(200 * MS)
     assert (full.process.writer.waiting_for_room, full.process.core.barred) == (True, True)
+
+
+def test_a_leader_stays_if_its_padding_is_lost_with_connections_that_are_back_at_once(calm, monkeypatch):
+    world, leader, others = calm()
+    send, wires, losing = world.network.send, leader.process.wires, {host.id for host in others}
+
+    def lose_once(sender, to, frame):
+        if frame.kind != FRAME_PADDING or to not in losing:
+            return send(sender, to, frame)
+        losing.remove(to)
+        world.timeline.after(1 * MS, leader.run, leader.process, wires.reconnect, to)
+        return True
+
+    monkeypatch.setattr(world.network, "send", lose_once)
+    elections = world.elections
+    leader.run(leader.process, wires.reconnect, others[0].id)  # this begins a test of the links
+    world.wait(10 * S)
+    assert (losing, world.elections) == (set(), elections)

@@ -10,6 +10,7 @@ from typing import Final
 
 from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.machine import Command
+from smtpraft.cluster.health.link_probe import LinkTest
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import Role
 from smtpraft.fastlog import ENTRY_NORMAL
@@ -167,6 +168,7 @@ class World(Cluster):
         """Check L1 to L6: heal a random majority, leave the rest broken, and require progress and agreement."""
         core = self.faults.heal_a_majority()
         self.calm = True
+        link_tests = _running_link_tests(core)
         self.workload.stop_on(core)
         if self.traffic is not None:
             self.traffic.stop()
@@ -182,7 +184,9 @@ class World(Cluster):
         terms = max(host.process.core.term for host in core if host.process is not None)
         self.timeline.run_until(self.timeline.now + 3 * S)
         now = max(host.process.core.term for host in core if host.process is not None)
-        if now != terms or not self._leads(core):
+        # The faults may have dropped a test's padding, which TCP would send again. Its leader then hands over.
+        hand_overs = sum(node in test.bad for node, test in link_tests.items())
+        if not terms <= now <= terms + hand_overs or not self._leads(core):
             raise Violation("L6", f"a healed majority goes from term {terms} to {now}: {self._states(core)}")
         return core
 
@@ -261,6 +265,11 @@ class World(Cluster):
     def led(self, node: NodeId, term: int) -> None:
         super().led(node, term)
         self.faults.led(self.hosts[node])
+
+
+def _running_link_tests(hosts: list[Host]) -> dict[NodeId, LinkTest]:
+    tests = {host.id: host.process.health.stalls._test for host in hosts if host.process is not None}
+    return {node: test for node, test in tests.items() if test.links}
 
 
 def _was_just_starved(host: Host) -> bool:
