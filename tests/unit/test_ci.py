@@ -6,9 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 SLOWEST = Path(__file__).parents[2] / ".ci" / "slowest.py"
 
 
+@pytest.mark.skipif(not SLOWEST.parent.exists(), reason="the source archive and an installation have no .ci")
 def test_the_ten_slowest_files_of_all_reports_are_printed(tmp_path: Path) -> None:
     reports = {
         "test.xml": [(f"tests.unit.test_{number}", number) for number in range(12)],

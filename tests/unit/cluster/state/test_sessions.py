@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from hypothesis import given
+from contextlib import nullcontext
+
+import pytest
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from smtpraft.cluster.base import entry_format
+from smtpraft.cluster.base.level import FIRST, LEVEL, Level
 from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Skipped
 from smtpraft.cluster.state.sessions import Sessions
+from smtpraft.errors import NewerFormat
 from smtpraft.types import NodeId
 
 A = NodeId("node-1")
@@ -115,11 +120,16 @@ def test_down_for_a_session_that_is_over_takes_nothing_from_the_new_one() -> Non
 @given(
     st.builds(lambda kind, rest: bytes((kind,)) + rest, st.integers(0, entry_format.KINDS - 1), st.binary(max_size=80))
 )
-def test_nothing_of_a_known_kind_that_stands_in_the_log_can_stop_a_node(payload: bytes) -> None:
+@example(entry_format.encode_floor(Level(LEVEL, 1)))
+@example(entry_format.encode_floor(Level(LEVEL + 1, 1)))
+def test_no_entry_of_a_known_kind_stops_a_node_but_a_floor_above_its_level(payload: bytes) -> None:
     """Entries are committed: refusing one is not possible, so every payload must have a meaning, if only `Skipped`."""
     log = FakeLog()
     log.open(A)
-    log.put(payload)
+    is_floor = payload[0] == entry_format.FLOOR and len(payload) == len(entry_format.encode_floor(FIRST))
+    is_newer = is_floor and entry_format.decode_floor(payload).cluster > LEVEL
+    with pytest.raises(NewerFormat) if is_newer else nullcontext():
+        log.put(payload)
 
 
 @given(
