@@ -404,7 +404,8 @@ def run_tests(binaries: Path, here: Path, *chosen: str) -> str:
         shutil.copytree(ROOT / name, here / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md"):
         shutil.copyfile(ROOT / name, here / name)
-    command = ("-m", "pytest", "-q", "--numprocesses=2", "--dist=loadfile", *chosen)
+    brief = ("-q", "-rfE", "--tb=short", "--show-capture=no")  # `run` shows only the end of the output
+    command = ("-m", "pytest", *brief, "--numprocesses=2", "--dist=loadfile", *chosen)
     return run(binaries / "python", *command, cwd=here).strip().splitlines()[-1]
 
 
