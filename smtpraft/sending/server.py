@@ -17,8 +17,10 @@ from typing import Final
 from aiohttp import web
 
 from smtpraft.admin.access import ProgramAccess
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.caller import Caller
 from smtpraft.admin.connection_limiter import ConnectionLimiter, Slots
-from smtpraft.admin.http_server import Handler, HttpServer
+from smtpraft.admin.http_server import TOKEN_WAIT_S, Handler, HttpServer
 from smtpraft.admin.routes import Route
 from smtpraft.config import ListenerRole
 from smtpraft.runtime.addresses import Address, parse_address
@@ -97,6 +99,17 @@ class SendServer(HttpServer):
         assert isinstance(connection, SendConnection)
         connection.listener = listener
         return connection
+
+    async def _authorize(self, request: web.Request) -> Caller:
+        """After a 401, a program gives its message up. So first make sure that this node has not missed its token."""
+        try:
+            return await super()._authorize(request)
+        except ApiError as error:
+            if error.status != 401 or "Authorization" not in request.headers:
+                raise
+        assert self._catch_up is not None
+        await self._catch_up(TOKEN_WAIT_S)
+        return self._check(request)
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:

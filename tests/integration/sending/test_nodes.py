@@ -1,4 +1,4 @@
-"""Sending by HTTP to three real nodes, one of them with a worker: while the leader is killed, and as the guide says."""
+"""Sending by HTTP to three real nodes: while the leader is killed, as the guide says, and to one that is behind."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ import pytest
 from smtpraft.cluster.base.level import LEVEL
 from tests.manual import ROOT, to_type
 from tests.rig.certificates import CertificateFolder
-from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
+from tests.rig.cluster.membership import wipe
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
 from tests.rig.dkim import key_pair, verdicts
 from tests.rig.ports import refusing_port
 from tests.rig.servers.smtp_server import Sink
@@ -125,6 +126,42 @@ async def test_each_key_is_queued_once_through_kills_of_the_leader(tmp_path_fact
         assert re.fullmatch(r"queued as \w+ refused: \{\}\n", queued)
         assert delivered.startswith("delivered ann@example.net 250 ")
         await until(lambda: sum(each.sender == "orders@customer.example.net" for each in sink.received) == 3)
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+async def test_a_node_that_may_have_missed_a_token_does_not_call_it_wrong(
+    tmp_path_factory: pytest.TempPathFactory, is_wiped: bool
+) -> None:
+    """After a 401, the program would give its message up."""
+    folder = tmp_path_factory.mktemp("send")
+    authority = CertificateFolder(folder)
+    files = authority.files("127.0.0.1")
+    (folder / "admin-token").touch(0o600)
+    (folder / "admin-token").write_bytes(b"a" * 32)
+    async with Stage(folder, settings=PATIENT, start=False) as stage:
+        cluster = stage.cluster
+        (node, *others), port = cluster.nodes, cluster.spare_ports[0]
+        for each in cluster.nodes:
+            each.admin_socket = each.directory / "data/admin.sock"
+            each.configure(admin={"token_file": str(folder / "admin-token")})
+        node.configure(
+            send={"listen": [f"127.0.0.1:{port}"]}, tls={"cert_file": files.cert_file, "key_file": files.key_file}
+        )
+        await cluster.start()
+        await until(lambda: (node.status() or {}).get("level") == LEVEL)
+        stage.kill(node)
+        leader = await cluster.leader(others)
+        await leader.socket_api("/v1/users/add", {"name": SHOP, "password": PASSWORD})
+        token = (await leader.socket_api("/v1/tokens/add", {"name": "shop", "role": "send", "login": SHOP}))["token"]
+        if is_wiped:
+            wipe(node)
+        else:
+            stage.kill(*others)
+        cluster.launch(node)
+        await until(lambda: log_of(node).count(" serving ") == 2)
+        url, fields = f"https://127.0.0.1:{port}/v1/messages", {"Authorization": f"Bearer {token}"}
+        async with aiohttp.request("POST", url, json=LETTER, headers=fields, ssl=authority.client()) as answer:
+            assert answer.status == 503, await answer.text()
 
 
 @dataclass
