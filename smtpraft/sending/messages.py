@@ -84,7 +84,7 @@ class MessageHandlers(Handlers):
     def __init__(self, host: SessionHost, sandbox: Sandbox, may_send: Callable[[str], bool]) -> None:
         """For `may_send`, see `TokenLogin`."""
         self._host = host
-        self._may_send = may_send
+        self.may_send = may_send
         self.composer = Composer(sandbox)
 
     @post(
@@ -105,7 +105,7 @@ class MessageHandlers(Handlers):
         assert isinstance(connection, SendConnection)
         loan = memory.loan()
         try:
-            if not self._may_send(user):
+            if not self.may_send(user):
                 raise ApiError(403, f"the login {user} is disabled, or does not exist", "login-refused")
             mail = await self._read(request, loan)
             session = await self._session(request, connection, user)
@@ -152,7 +152,7 @@ class MessageHandlers(Handlers):
             raise ApiError(400, "the connection is closed")
         peer, sockname, tls = map(transport.get_extra_info, ("peername", "sockname", "ssl_object"))
         session = connection.session = LocalSession(self._host, connection.listener, peer, sockname)
-        await session.log_in(TokenLogin(user, self._may_send), f"{tls.version()} {tls.cipher()[0]}")
+        await session.log_in(TokenLogin(user, self.may_send), f"{tls.version()} {tls.cipher()[0]}")
         return session
 
 

@@ -23,8 +23,10 @@ from smtpraft.admin.connection_limiter import ConnectionLimiter, Slots
 from smtpraft.admin.http_server import TOKEN_WAIT_S, Handler, HttpServer
 from smtpraft.admin.routes import Route
 from smtpraft.config import ListenerRole
+from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.addresses import Address, parse_address
 from smtpraft.runtime.counters import gauge, labelled
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.sending.messages import MessageHandlers, SendConnection
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.server import BACKLOG
@@ -62,6 +64,8 @@ class SendServer(HttpServer):
         self._host = host
         self._messages = messages
         self._requests: Counter[int] = Counter()
+        self._tasks = Tasks(log, vital=False)
+        self._round: asyncio.Task[bool] | None = None
 
     @property
     def counts(self) -> SendCounts:
@@ -101,15 +105,35 @@ class SendServer(HttpServer):
         return connection
 
     async def _authorize(self, request: web.Request) -> Caller:
-        """After a 401, a program gives its message up. So first make sure that this node has not missed its token."""
+        """After a 4xx, a program gives its message up. So the node catches up before it refuses a token or a login."""
         try:
-            return await super()._authorize(request)
+            caller = self._check(request)
+            if not caller.login or request.path != "/v1/messages" or self._messages.may_send(caller.login):
+                return caller
         except ApiError as error:
-            if error.status != 401 or "Authorization" not in request.headers:
+            may_change = error.status in (401, 503) and error.code != "token-expired"
+            if not may_change or "Authorization" not in request.headers:
                 raise
-        assert self._catch_up is not None
-        await self._catch_up(TOKEN_WAIT_S)
+        if not await self._has_caught_up():
+            text = "this node cannot check a token or its login until it has caught up: use another node"
+            raise ApiError(503, text, "not-replicated")
         return self._check(request)
+
+    async def _has_caught_up(self) -> bool:
+        """Try to catch up. All calls during one round share the next, because strangers decide how many there are."""
+        if self._round is not None:
+            await asyncio.wait([self._round])
+        if self._round is None or self._round.done():
+            self._round = self._tasks.start(self._try_round(), "send-catch-up")
+        return await asyncio.shield(self._round)
+
+    async def _try_round(self) -> bool:
+        assert self._catch_up is not None
+        try:
+            await self._catch_up(TOKEN_WAIT_S)
+        except SmtpRaftError:
+            return False
+        return True
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:

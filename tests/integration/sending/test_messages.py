@@ -8,12 +8,16 @@ import email
 import email.policy
 import io
 import json
+import math
+import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from smtpraft.admin.openapi import all_handlers
 from smtpraft.config import FilterSettings, RuleSettings
+from smtpraft.control.named_tokens import NamedTokens
 from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.smtp.gate import GateState, GateView
 from smtpraft.spool.client import SpoolClient
@@ -207,6 +211,43 @@ async def test_the_listener_has_three_routes_and_takes_only_the_tokens_of_progra
         assert await stream.read() == b""
         writer.close()
         assert (await it.post(LETTER))[0] == 401
+
+
+async def test_a_node_catches_up_before_it_refuses_a_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def learn_that_it_is_enabled(**_: object) -> None:
+        monkeypatch.undo()
+        await it.admin("/v1/users/enable", {"name": SHOP})
+
+    async with shop(tmp_path) as it:
+        await it.admin("/v1/users/disable", {"name": SHOP})
+        assert (await it.post(LETTER))[0] == 403
+        monkeypatch.setattr(it.node.mail.records, "catch_up", learn_that_it_is_enabled)
+        assert (await it.post(LETTER))[0] == 200
+
+
+async def test_wrong_tokens_share_their_rounds_and_an_expired_one_needs_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rounds, go_on = [], asyncio.Event()
+
+    async def find_no_majority(**options: object) -> None:
+        rounds.append(options)
+        await go_on.wait()
+        raise NotReplicated
+
+    async with shop(tmp_path) as it:
+        body = {"name": "brief", "role": "send", "login": SHOP, "expires": time.time() + 3600}
+        brief = (await it.admin("/v1/tokens/add", body))["token"]
+        check = Mock(wraps=it.node.sending._check)
+        monkeypatch.setattr(it.node.sending, "_check", check)
+        monkeypatch.setattr(it.node.mail.records, "catch_up", find_no_majority)
+        answers = asyncio.gather(*(it.post(LETTER, token=it.token[:-1] + "x") for _ in range(8)))
+        await until(lambda: check.call_count == 8)
+        go_on.set()
+        assert [status for status, _ in await answers] == [503] * 8
+        monkeypatch.setattr(NamedTokens, "now", lambda _: math.inf)
+        assert (await it.post(LETTER, token=brief))[1]["code"] == "token-expired"
+        assert len(rounds) == 2
 
 
 async def test_the_role_waits_for_its_level(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
