@@ -182,6 +182,7 @@ class World(Cluster):
         self._wait_agreed(core)
         self._hand_over(core)
         terms = max(host.process.core.term for host in core if host.process is not None)
+        link_tests = {node: test for node, test in link_tests.items() if self._leads([self.hosts[node]])}
         self.timeline.run_until(self.timeline.now + 3 * S)
         now = max(host.process.core.term for host in core if host.process is not None)
         # The faults may have dropped a test's padding, which TCP would send again. Its leader then hands over.
