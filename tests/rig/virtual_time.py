@@ -36,10 +36,23 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> Generator[None, Factorie
     of_the_folder = yield
     if item.get_closest_marker("virtual_time"):
         return {"virtual": VirtualTimeLoop}
-    return of_the_folder or {"asyncio": asyncio.new_event_loop}
+    return of_the_folder or {"asyncio": PlainLoop}
 
 
-class VirtualTimeLoop(asyncio.SelectorEventLoop):
+class PlainLoop(asyncio.SelectorEventLoop):
+    """asyncio's loop, except that it closes a connection whose server was closed right after accepting it.
+
+    asyncio leaves half a transport then. Its finalizer raises a TypeError, which fails whichever test runs by then.
+    """
+
+    async def _accept_connection2(self, factory, connection, extra, tls=None, server=None, *args, **options):
+        if server is not None and not server.is_serving():
+            connection.close()
+        else:
+            await super()._accept_connection2(factory, connection, extra, tls, server, *args, **options)
+
+
+class VirtualTimeLoop(PlainLoop):
     """The loop of a test with the mark; also a `loop_factory` for `asyncio.Runner`."""
 
     def __init__(self) -> None:

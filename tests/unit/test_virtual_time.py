@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 
 import pytest
@@ -43,3 +44,16 @@ async def test_no_time_passes_while_sockets_have_something_to_do() -> None:
 
 async def test_a_test_without_the_mark_has_real_time() -> None:
     assert not isinstance(asyncio.get_running_loop(), VirtualTimeLoop)
+
+
+@pytest.mark.virtual_time
+async def test_a_connection_ends_if_its_server_is_closed_right_after_accepting_it() -> None:
+    server = await asyncio.start_server(lambda *_: None, "127.0.0.1")
+    with socket.create_connection(server.sockets[0].getsockname()) as client:
+        tasks = asyncio.all_tasks()
+        while asyncio.all_tasks() == tasks:  # noqa: ASYNC110 - only the loop's new task shows the accept
+            await asyncio.sleep(0)
+        server.close()
+        await asyncio.sleep(1)
+        client.setblocking(False)
+        assert client.recv(1) == b""
