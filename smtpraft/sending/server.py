@@ -91,6 +91,7 @@ class SendServer(HttpServer):
 
     async def stop(self) -> None:
         await super().stop()
+        await self._tasks.close()
         self._messages.composer.close()
 
     def _accept(self, listener: str) -> asyncio.BaseProtocol:

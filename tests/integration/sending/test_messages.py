@@ -238,6 +238,7 @@ async def test_wrong_tokens_share_their_rounds_and_an_expired_one_needs_none(
     async with shop(tmp_path) as it:
         body = {"name": "brief", "role": "send", "login": SHOP, "expires": time.time() + 3600}
         brief = (await it.admin("/v1/tokens/add", body))["token"]
+        it.node.sending._turns.start(asyncio.get_running_loop(), float)  # no request is put off on a slow machine
         check = Mock(wraps=it.node.sending._check)
         monkeypatch.setattr(it.node.sending, "_check", check)
         monkeypatch.setattr(it.node.mail.records, "catch_up", find_no_majority)
