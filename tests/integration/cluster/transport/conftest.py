@@ -13,6 +13,7 @@ import uvloop
 from smtpraft.cluster.network import link, transport
 from tests.rig.clock import HOUR_S
 from tests.rig.ports import PortBlock
+from tests.rig.virtual_time import PlainLoop
 
 from .members import Run
 
@@ -27,7 +28,7 @@ def limits_out_of_reach(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(params=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Run:
     def runner(test: Coroutine[Any, Any, None]) -> None:
-        factory = uvloop.new_event_loop if request.param == "uvloop" else None
+        factory = uvloop.new_event_loop if request.param == "uvloop" else PlainLoop
         with asyncio.Runner(loop_factory=factory) as loop:
             failures: list[dict[str, Any]] = []
             loop.get_loop().set_exception_handler(lambda _, context: failures.append(context))

@@ -12,6 +12,7 @@ import uvloop
 from smtpraft.protocols.tls import server as tls_server
 from smtpraft.smtp import proxy
 from tests.rig.clock import HOUR_S, Clock
+from tests.rig.virtual_time import PlainLoop
 
 from .server import ServerRig, StartServer
 
@@ -20,7 +21,7 @@ def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Every test here runs once per loop."""
-    return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
+    return {"asyncio": PlainLoop, "uvloop": uvloop.new_event_loop}
 
 
 @pytest.fixture(autouse=True)
