@@ -140,7 +140,9 @@ def internet() -> Iterator[Internet]:
     with ExitStack() as stack:
         stack.enter_context(own_network([], [ADD_BRIDGE, *addresses, "link set wire up"]))
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smtpraft-store-")))
-        pebble = stack.enter_context(Pebble(directory / "pebble", host=AUTHORITY, dns=f"{RESOLVER}:53"))
+        # certbot runs here too, and gives up when two nonces in a row are rejected.
+        pebble = Pebble(directory / "pebble", host=AUTHORITY, dns=f"{RESOLVER}:53", bad_nonce_percent=0)
+        stack.enter_context(pebble)
         made = Internet(directory, stack, pebble, ssl.create_default_context(cadata=pebble.root()))
         stack.enter_context(made.name_server)
         server = Controller(made, ELSEWHERE, 25, server_hostname="mx.example.net", ready_timeout=WAIT_S)
