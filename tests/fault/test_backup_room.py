@@ -145,6 +145,9 @@ async def test_a_backup_that_does_not_fit_is_refused_and_reported(
         await made.run(f"backup {made.folder} --keep 7")
         before = made.names()
         made.leave_room(0.5, "floor_bytes")
+        # A nearly full disk makes the node compact its log. That frees room, so it must come before the room is set.
+        await until(lambda: len(list(made.folder.parent.glob("wal/*.wal"))) == 1, "the log is compacted")
+        made.leave_room(0.5, "floor_bytes")
         for command in ("snapshot save", "backup"):
             assert "no room for a temporary copy" in await made.run(f"{command} {directory}/elsewhere", 75)
         made.leave_room(1.5, "floor_bytes")  # the node's copy fits, but not a second one
