@@ -150,5 +150,6 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     (RunSpec(536174298, seconds=20), "two members with slow links led in turn, and each change renewed their promises"),
     (RunSpec(329210622, seconds=20), "a bug of the simulator: it gave a narrow link 120 s for a backlog of 128 s"),
     (RunSpec(162979521, seconds=20), "a bug of the simulator: it dropped a test's padding, but kept the connection"),
+    (RunSpec(781312671, seconds=20), "a bug of the simulator: it saw no split vote once the losers had stepped down"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

@@ -68,9 +68,9 @@ class Drills:
         self._wait(3 * S)
 
     def _is_split(self, term: int) -> bool:
-        """True if the vote in `term` is split: no leader, and several candidates among three or more nodes."""
+        """True if the vote in `term` is split: no leader, and several of three or more nodes voted for themselves."""
         cores = [host.process.core for host in self._world.hosts.values() if host.process is not None]
-        standing = [core for core in cores if core.role is Role.CANDIDATE and core.term == term]
+        standing = [core for core in cores if core.term == term and core.vote == core.id]
         return len(cores) > 2 and len(standing) > 1 and not self._leaders()
 
     def _break_link(self) -> None:
