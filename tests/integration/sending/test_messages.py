@@ -251,6 +251,21 @@ async def test_wrong_tokens_share_their_rounds_and_an_expired_one_needs_none(
         assert len(rounds) == 2
 
 
+async def test_a_stop_ends_the_round_of_catching_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rounds = []
+
+    async def wait_for_a_majority(**_: object) -> None:
+        rounds.append(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    async with shop(tmp_path) as it:
+        monkeypatch.setattr(it.node.mail.records, "catch_up", wait_for_a_majority)
+        request = asyncio.create_task(it.post(LETTER, token=it.token[:-1] + "x"))
+        await until(lambda: rounds)
+        request.cancel()
+    assert rounds[0].cancelled()
+
+
 async def test_the_role_waits_for_its_level(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with shop(tmp_path) as it:
         monkeypatch.setattr("smtpraft.features.Feature.SEND_TOKENS", it.node.node.level + 1)
