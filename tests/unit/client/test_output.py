@@ -104,9 +104,10 @@ def test_a_stalled_log_reader_blocks_nothing_and_dropped_lines_are_reported(monk
     text = bytearray()
     while b"were dropped" not in text:
         text += os.read(reader, 65536)
+    os.close(reader)  # first, or the thread stays blocked, and later writes to whatever reuses the descriptor
     handler.close()
     os.close(writer)
-    os.close(reader)
+    assert not handler._thread.is_alive()
     assert len(text) < 1_500_000
 
 
