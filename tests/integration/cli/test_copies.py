@@ -63,7 +63,8 @@ def write_copies(data: Path, first_ms: int, *texts: bytes) -> Path:
     delivery = files.delivery_record(files.StoreDelivery(QUEUE_ID, HOSTILE, [HOSTILE], 1_700_000_000_000))
     path = data / files.FOLDER / str(files.CopyFileName(FAR_MS, first_ms))
     path.parent.mkdir(exist_ok=True)
-    path.write_bytes(files.BEGINNING + b"".join(files.text_record(QUEUE_ID, [text]) + delivery for text in texts))
+    records = [b"".join([*files.text_record(QUEUE_ID, [text]), delivery]) for text in texts]
+    path.write_bytes(files.BEGINNING + b"".join(records))
     return path
 
 

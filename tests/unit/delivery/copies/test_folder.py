@@ -1,5 +1,6 @@
 """The folder of mailbox copies keeps within its time and its room, and its files read back whole or name the damage."""
 
+import contextlib
 import os
 import shutil
 from collections.abc import Sequence
@@ -7,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from smtpraft.delivery.copies.files import (
     BEGINNING,
@@ -215,7 +217,7 @@ def test_a_reader_gets_only_its_kind_of_copies_and_these_bytes_stay_readable(pat
     (first,) = path.iterdir()
     first.write_bytes(first.read_bytes().replace(b"copies 2", b"copies 1", 1))
     folder = CopyFolder(path, 0)
-    folder.append([short(1)._replace(delivery=delivery_record(posted)), short(3)], 2, KEEP_MS)
+    folder.append([replace(short(1), delivery=delivery_record(posted)), short(3)], 2, KEEP_MS)
     names = file_names(path)
     assert [(path / str(name)).read_bytes()[:18] for name in names] == [b"smtpraft copies %d\n" % n for n in (1, 2)]
     assert contents(path) == [(1, b"hello\r\n"), (3, b"hello\r\n")]
@@ -268,14 +270,43 @@ def test_an_operator_may_delete_the_folder(path: Path) -> None:
     assert folder.upkeep(4).oldest is None
 
 
+def test_a_copy_goes_to_a_new_file_if_an_operator_has_deleted_the_shared_one(path: Path) -> None:
+    folder = CopyFolder(path, 0)
+    folder.append([short(1)], 1, KEEP_MS)
+    (path / str(file_names(path)[0])).unlink()
+    folder.append([short(2)], 2, KEEP_MS)
+    assert (indexes(path), folder.listing().deleted.before_ms > 1) == ([2], True)
+
+
+def test_a_batch_with_more_pieces_than_one_system_call_takes_is_written_whole(path: Path) -> None:
+    CopyFolder(path, 0).append([short(index) for index in range(1, 1000)], 1, KEEP_MS)
+    assert indexes(path) == list(range(1, 1000))
+
+
+@pytest.mark.parametrize("has_upkeep", [False, True])
+def test_a_disk_that_has_filled_up_is_noticed_after_upkeep_or_a_hundredth_of_the_share(
+    path: Path, monkeypatch: pytest.MonkeyPatch, has_upkeep: bool
+) -> None:
+    disk, folder = Disk(path, monkeypatch, 30_000 * KIB), CopyFolder(path, 10_000 * KIB)
+    folder.append([short(1)], 1, KEEP_MS)
+    disk.other_bytes = 19_990 * KIB
+    if has_upkeep:
+        folder.upkeep(1)
+    for index in range(2, 30):
+        with contextlib.suppress(OSError):
+            folder.append([short(index, bytes(10 * KIB))], index, KEEP_MS)
+    assert disk.copies_bytes <= (1 if has_upkeep else 100) * KIB
+
+
 def test_a_changed_byte_or_a_cut_is_named_and_gives_no_wrong_copy(path: Path) -> None:
     copies = [short(1, b"one"), short(2, b"two")]
     CopyFolder(path, 0).append(copies, 1, KEEP_MS)
     (name,) = file_names(path)
     whole, sound = (path / str(name)).read_bytes(), contents(path)
-    first_end = len(BEGINNING) + len(copies[0].text) + len(copies[0].delivery)
+    first_end = len(BEGINNING) + len(b"".join(copies[0].text)) + len(copies[0].delivery)
+    second_text_end = first_end + len(b"".join(copies[1].text))
     # A file that ends after a whole record looks like one that is still being written.
-    ends = {0, len(BEGINNING), first_end - len(copies[0].delivery), first_end, first_end + len(copies[1].text)}
+    ends = {0, len(BEGINNING), first_end - len(copies[0].delivery), first_end, second_text_end}
     for at in range(len(whole)):
         flipped = whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :]
         for damaged in [flipped] if at in ends else [flipped, whole[:at]]:
