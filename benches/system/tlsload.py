@@ -16,6 +16,7 @@ from threading import Barrier, BrokenBarrierError
 from typing import Final
 
 from smtpraft.protocols.tls import groups
+from smtpraft.runtime.acknowledgements import acknowledge
 from smtpraft.tools.bench.load import SENDER, header_section
 from smtpraft.tools.bench.suite import BenchFailed
 
@@ -106,7 +107,9 @@ class _Session:
         if load.context is not None:
             self.ask(b"STARTTLS\r\n", b"220")
             self._socket = load.context.wrap_socket(self._socket)
-            self.ask(b"EHLO bench.example\r\n", b"250")
+            self._socket.sendall(b"EHLO bench.example\r\n")
+            acknowledge(self._socket)  # Postfix holds back the reply until its session tickets are acknowledged
+            self._expect(b"250")
 
     def ask(self, said: bytes, *codes: bytes) -> None:
         """Send `said`, and expect one reply for each of `codes`."""

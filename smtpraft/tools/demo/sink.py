@@ -8,6 +8,8 @@ import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
+from smtpraft.runtime.acknowledgements import acknowledge
+
 COMMAND_BYTES_MAX: Final = 4096
 BACKLOG: Final = 1024
 
@@ -52,6 +54,8 @@ class SinkSession(asyncio.Protocol):
             pass
         if replies:
             self._transport.write(b"".join(replies))
+        elif data:  # no reply carries the acknowledgement, and Postfix holds back the rest of its message until then
+            acknowledge(self._transport.get_extra_info("socket"))
         if self._is_done:
             self._transport.close()
 
