@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.client.output import escape_lines
+from smtpraft.runtime.bell import Bell
 from smtpraft.spool import messagelog
 from smtpraft.spool.messagelog import MessageEvent, PlainEvent
 
@@ -88,19 +89,23 @@ class BackgroundHandler(logging.Handler):
 
     Records are formatted immediately; queued message events are formatted by the thread. `close` waits up to `DRAIN_S`
     for the backlog to be written.
+
+    While lines keep coming, the thread wakes by its own timer. Only the first line after an empty batch has to wake it.
     """
 
-    formatter: _Formatter | None
+    formatter: _Formatter
+    """Set it before the first event."""
 
     def __init__(self, fd: int) -> None:
         super().__init__()
         self._fd = fd
         self._guard = threading.Lock()
-        self._some = threading.Event()
+        self._is_idle = False  # the thread waits for `_some`
+        self._some = Bell()
         self._waiting: list[str | _Event] = []
         self._waiting_bytes = 0
         self._dropped = 0
-        self._urgent = threading.Event()
+        self._urgent = Bell()
         self._urgent_at = 0.0
         self._closing = False
         self.shared = False
@@ -120,13 +125,11 @@ class BackgroundHandler(logging.Handler):
             record.levelno == logging.WARNING and record.created >= self._urgent_at + GATHER_S
         ):
             self._urgent_at = record.created
-            self._urgent.set()
+            self._urgent.ring()
 
     def take_event(self, area: str, event: MessageEvent | PlainEvent) -> None:
         """Queue an INFO message event. The background thread formats it."""
-        form = self.formatter
-        node_and_term = form.node_and_term() if form is not None else NodeAndTerm()
-        self._put((time.time(), area, event, node_and_term, _THREAD.name), EVENT_BYTES)
+        self._put((time.time(), area, event, self.formatter.node_and_term(), _THREAD.name), EVENT_BYTES)
 
     def _put(self, what: str | _Event, size: int) -> None:
         with self._guard:
@@ -135,48 +138,52 @@ class BackgroundHandler(logging.Handler):
                 return
             self._waiting.append(what)
             self._waiting_bytes += size
-            if self._waiting_bytes - size < BATCH_BYTES <= self._waiting_bytes:
-                self._urgent.set()
-            if len(self._waiting) > 1:
-                return
-        self._some.set()
+            if self._waiting_bytes >= BATCH_BYTES:
+                self._urgent.ring()
+            if self._is_idle:
+                self._is_idle = False
+                self._some.ring()
 
     def close(self) -> None:
         """Write the backlog and stop the thread. Later lines are lost."""
         with self._guard:
             self._closing = True
-        self._some.set()
-        self._urgent.set()
+        self._some.ring()
+        self._urgent.ring()
         self._thread.join(DRAIN_S)
         super().close()
 
     def _run(self) -> None:
         gather_s = GATHER_S
         while True:
-            self._some.wait()
-            self._urgent.wait(gather_s)
-            self._urgent.clear()
+            if not self._closing:
+                self._urgent.wait(gather_s)
             with self._guard:
                 ends = self._closing
-                if not ends:
-                    self._some.clear()
                 waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
                 dropped, self._dropped = self._dropped, 0
+                self._is_idle = not waiting
             gather_s = BUSY_GATHER_S if len(waiting) >= BUSY_LINES else GATHER_S
-            lines = [what if isinstance(what, str) else self._line(what) for what in waiting]
             if dropped:
-                lines.append(self.format(_loss(dropped)))
-            if lines:
-                self._write(("\n".join(lines) + "\n").encode("utf-8", "backslashreplace"))
+                waiting.append(self.format(_loss(dropped)))
+            if waiting:
+                self._write(self._text(waiting).encode("utf-8", "backslashreplace"))
             elif ends:
                 return
+            else:
+                self._some.wait()
 
-    def _line(self, event: _Event) -> str:
-        try:
-            assert self.formatter is not None
-            return self.formatter.event_line(*event)
-        except Exception as error:
-            return f"{_stamp(event[0])} ERROR {_area(log.name)} an event could not be written error={error!r}"
+    def _text(self, waiting: list[str | _Event]) -> str:
+        lines = []
+        for what in waiting:
+            if isinstance(what, str):
+                lines.append(what)
+                continue
+            try:
+                lines.append(self.formatter.event_line(*what))
+            except Exception as error:
+                lines.append(f"{_stamp(what[0])} ERROR {_area(log.name)} an event could not be written error={error!r}")
+        return "\n".join(lines) + "\n"
 
     def _write(self, data: bytes) -> None:
         view = memoryview(data)

@@ -12,12 +12,12 @@ Every message causes at least two events. So a process that writes its own log p
 
 import logging
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import lru_cache, partial
 from typing import Final
 
 import msgspec
 
-from smtpraft.spool.types import MessageId, index_of
+from smtpraft.spool.types import ORDINAL_BITS, number_of
 
 _UNTRUSTED: Final = frozenset(
     {"sender", "recipient", "content", "command", "helo", "security", "user", "message_id", "rules"}
@@ -48,7 +48,7 @@ class MessageEvent(msgspec.Struct, gc=False, eq=False):
     def index(self) -> int:
         """The index of the log entry that queued the message; 0 if the id is not a valid message id."""
         try:
-            return index_of(MessageId(str(self.values[0])))
+            return number_of(str(self.values[0])) >> ORDINAL_BITS
         except ValueError:
             return 0
 
@@ -73,15 +73,15 @@ class PlainEvent(msgspec.Struct, gc=False, eq=False):
 
 def with_verdicts(event: MessageEvent, sender_results: str, rules: Sequence[str]) -> MessageEvent:
     """Return `event` with a field for each `name=result` in `sender_results`, and with `rules` if there are any."""
-    fields = dict(each.split("=") for each in sender_results.split())
-    if rules:
-        fields["rules"] = ", ".join(rules)
-    return MessageEvent(_extended(event.shape, *fields), (*event.values, *fields.values()))
+    shape, results = _with_results(event.shape, sender_results, bool(rules))
+    return MessageEvent(shape, event.values + results + ((", ".join(rules),) if rules else ()))
 
 
-@cache
-def _extended(shape: Shape, *keys: str) -> Shape:
-    return Shape(shape.kind, (*shape.keys, *keys))
+@lru_cache(256)  # the checks have few results, and most mail has the same
+def _with_results(shape: Shape, sender_results: str, has_rules: bool) -> tuple[Shape, tuple[str, ...]]:
+    results = dict(each.split("=") for each in sender_results.split())
+    keys = (*shape.keys, *results, *(["rules"] if has_rules else []))
+    return Shape(shape.kind, keys), tuple(results.values())
 
 
 type Sink = Callable[[str, MessageEvent | PlainEvent], None]

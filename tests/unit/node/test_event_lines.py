@@ -77,3 +77,19 @@ def test_lines_beyond_the_buffer_are_dropped_and_counted(monkeypatch):
     dropped = [int(line.rpartition("count=")[2]) for line in lines if "were dropped" in line]
     assert sum(dropped) > 10_000
     assert len(lines) - len(dropped) + sum(dropped) == 20_000
+
+
+def test_a_line_wakes_the_thread_after_a_pause():
+    reading, writing = os.pipe()
+    handler = BackgroundHandler(writing)
+    handler.setFormatter(TextFormatter())
+    try:
+        for number in (1, 2):
+            while not handler._is_idle:
+                assert not select.select([reading], [], [], 0.01)[0]
+            handler.take_event(AREA, letter(number))
+            assert os.read(reading, 4096).endswith(b" index=%d\n" % number)
+    finally:
+        handler.close()
+        os.close(reading)
+        os.close(writing)
