@@ -8,8 +8,9 @@ expire, or be lost in a crash, while the message waits. So a *late* outcome come
 older than `LATE_MS`, or was queued before this node opened its database.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
+from operator import add, attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -98,6 +99,12 @@ class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """For a notification: the number of the message that it is about."""
     copies: bytes = b""
     """For FATES: a list of `EnvelopeCopy`, or nothing."""
+
+
+def content_sizes(records: Sequence[JournalRecord]) -> Iterator[int]:
+    """Return the size in bytes of each record's header and copies."""
+    headers, copies = map(attrgetter("header"), records), map(attrgetter("copies"), records)
+    return map(add, map(len, headers), map(len, copies), strict=True)
 
 
 class JournalBatch(NamedTuple):

@@ -159,6 +159,12 @@ def address_key(address: str) -> str:
 
 def keys_of(addresses: Iterable[str]) -> set[str]:
     """Return each `address_key` that `covers` one of the addresses."""
+    mailboxes = mailbox_keys(addresses)
+    return mailboxes | domain_keys(mailboxes)
+
+
+def mailbox_keys(addresses: Iterable[str]) -> set[str]:
+    """Return the part of `keys_of` that names mailboxes."""
     keys: set[str] = set()
     for address in addresses:
         # The history calls this for all mail. A plain address takes a quarter of the time this way.
@@ -166,8 +172,12 @@ def keys_of(addresses: Iterable[str]) -> set[str]:
             keys.add(address.lower() or NULL_SENDER)
         else:
             keys.update(mailbox_names(address), [address_key(address)])
-    keys.update([key[key.rindex("@") :] for key in keys if "@" in key])
     return keys
+
+
+def domain_keys(mailboxes: Iterable[str]) -> set[str]:
+    """Return `@domain` for each of these `mailbox_keys` that has a domain."""
+    return {key[key.rindex("@") :] for key in mailboxes if "@" in key}
 
 
 def covers(key: str, address: str, with_subdomains: bool = False) -> bool:

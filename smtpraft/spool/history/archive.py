@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import apsw
+import msgspec
 
 from smtpraft.errors import NewerFormat
 from smtpraft.versions import HISTORY, check_version
@@ -56,6 +57,8 @@ CREATE TABLE spans (
 ) STRICT;
 PRAGMA user_version = {HISTORY};
 """  # noqa: S608 -- no value from outside
+# One statement for all rows: each statement gives up the GIL, and has to win it back from the event loop.
+_INSERT_MARKS: Final = "INSERT OR IGNORE INTO marks SELECT value ->> 0, value ->> 1 FROM json_each(?)"
 
 type Clauses = Sequence[Collection[str]]
 """A query of the index: a block must have at least one term of each clause."""
@@ -117,7 +120,7 @@ class _File:
 
     def measure(self) -> None:
         self.size_bytes = 0
-        for part in self.parts():
+        for part in (self.path, f"{self.path}-wal"):  # with exclusive locking, SQLite keeps no other file
             with contextlib.suppress(FileNotFoundError):
                 self.size_bytes += os.stat(part).st_size
 
@@ -209,12 +212,13 @@ class Archive:
         spans = joined([*file.spans[-1:], span])
         try:
             with file.connection:
+                all_marks: list[tuple[int, int]] = []
                 for (first, last, first_ms, _), data, terms, marks in blocks:
                     row = (last, first, first_ms, zlib.crc32(data), data)
                     execute("INSERT INTO blocks VALUES (?, ?, ?, ?, ?)", row)
                     execute("INSERT INTO terms (rowid, hashes) VALUES (?, ?)", (last, _hashes(terms)))
-                    all_marks = [(_HAS_PEOPLE, last), (_HAS_PARENTS, last), *marks]
-                    file.connection.executemany("INSERT OR IGNORE INTO marks VALUES (?, ?)", all_marks)
+                    all_marks += [(_HAS_PEOPLE, last), (_HAS_PARENTS, last), *marks]
+                execute(_INSERT_MARKS, (msgspec.json.encode(all_marks).decode(),))
                 execute("INSERT OR REPLACE INTO spans VALUES (?, ?, ?, ?)", spans[-1])
             file.spans[-1:] = spans
         except _DAMAGE as error:

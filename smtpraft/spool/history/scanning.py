@@ -1,15 +1,18 @@
 """What the archives of accepted and of refused mail share: their blocks, their terms, and the scan for a filter."""
 
 import ipaddress
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import accumulate
+from operator import attrgetter
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from smtpraft.protocols.mail.mailbox import canonical_address
 from smtpraft.spool.history.archive import BLOCK_BYTES, NUMBER_MAX, IndexQuery, StoredBlock
-from smtpraft.spool.selection import NULL_SENDER, MailQuery, covers, keys_of
+from smtpraft.spool.selection import NULL_SENDER, MailQuery, covers, domain_keys, mailbox_keys
 from smtpraft.spool.types import DsnRequest, HeaderSummary
 
 SCAN_S: Final = 1.0  # after this time, a node answers with what it has found so far
@@ -79,14 +82,17 @@ def scan_blocks[T](
 
 def in_blocks[T](records: Sequence[T], sizes: Iterable[int]) -> Iterator[Sequence[T]]:
     """Split `records`, which have these sizes, into the records of each block."""
-    start = size_bytes = 0
-    for end, size in enumerate(sizes, 1):
-        size_bytes += size + RECORD_BYTES
-        if size_bytes >= BLOCK_BYTES:
-            yield records[start:end]
-            start, size_bytes = end, 0
-    if start < len(records):
-        yield records[start:]
+    totals = list(accumulate(map(RECORD_BYTES.__add__, sizes), initial=0))
+    start = 0
+    while start < len(records):
+        end = bisect_left(totals, totals[start] + BLOCK_BYTES)
+        yield records[start:end]
+        start = end
+
+
+def values_of(name: str, rows: Iterable[object]) -> set[Any]:
+    """Return the distinct values of an attribute. Every node does this for all mail, so it is no Python loop."""
+    return set(map(attrgetter(name), rows))
 
 
 def terms_of(senders: set[str], recipients: set[str], message_ids: Iterable[str], traces: Iterable[str]) -> list[str]:
@@ -104,21 +110,22 @@ def client_terms(users: set[str], client_hosts: set[str]) -> list[str]:
     return [*map("u".__add__, users), *set(map(_network_term, client_hosts))]
 
 
-def summary_terms(summaries: Sequence[HeaderSummary]) -> list[str]:
+def summary_terms(summaries: Collection[HeaderSummary]) -> list[str]:
     """Return the terms under which `index_query` finds a block with mail of these authors and keys."""
-    authors = {summary.header_from for summary in summaries if summary.header_from}
-    return [*_address_terms("f", authors), *{"k" + summary.key for summary in summaries if summary.key}]
+    authors, keys = values_of("header_from", summaries) - {""}, values_of("key", summaries) - {""}
+    return [*_address_terms("f", authors), *map("k".__add__, keys)]
 
 
 def _address_terms(role: str, addresses: set[str]) -> list[str]:
     """Return the terms of the mailboxes and their domains in this role, and those of the parent domains in any role."""
-    keys = keys_of(addresses)
-    return [*map(role.__add__, keys), *map("p".__add__, _parent_domains(keys))]
+    mailboxes = mailbox_keys(addresses)
+    domains = domain_keys(mailboxes)
+    return [*map(role.__add__, mailboxes | domains), *map("p".__add__, _parent_domains(domains))]
 
 
-def _parent_domains(keys: set[str]) -> set[str]:
-    """Return the indexed parents of the domains among `keys`. Each step drops one label of all distinct names."""
-    names = set(map(_indexed_parent, {key.partition(".")[2] for key in keys if key[:1] == "@"}))
+def _parent_domains(domains: set[str]) -> set[str]:
+    """Return the indexed parents of these `domain_keys`. Each step drops one label of all distinct names."""
+    names = set(map(_indexed_parent, {domain.partition(".")[2] for domain in domains}))
     parents: set[str] = set()
     while names := names - {""}:
         parents |= names
