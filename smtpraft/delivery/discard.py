@@ -4,7 +4,7 @@ Messages with several recipients or DSN parameters, or over the limit on uncommi
 `DiscardCourier`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from smtpraft.delivery.attempt import DeliveryStatus, RecipientResult
@@ -34,28 +34,23 @@ class Discarder:
         self._outbox = outbox
         self._metrics = metrics
 
-    def end(self, infos: Iterable[MessageInfo], count_max: int) -> list[MessageInfo]:
-        """Report up to `count_max` of these new messages as delivered, and return the others.
+    def end(self, infos: Sequence[MessageInfo], count_max: Callable[[], int]) -> Sequence[MessageInfo]:
+        """Report up to `count_max()` of these new messages as delivered, and return the others.
 
         Nothing is reported while older mail waits for `discard:`, or while it is suspended.
         """
-        others: list[MessageInfo] = []
-        queue = self._schedule.queues.get(DISCARD)
-        if queue is None or queue.suspended or queue.ready:
-            return list(infos)
-        ended: list[MessageInfo] = []
         find = self._routes.find
+        ended: list[MessageInfo] = []
         for info in infos:
-            found = None
-            if len(ended) < count_max and len(info.recipients) == 1 and info.dsn is None:
+            if len(info.recipients) == 1 and info.dsn is None:
                 recipient = info.recipients[0]
-                found = find(recipient.address, info.sender_for(recipient))
-            if found is DISCARD:
-                ended.append(info)
-            else:
-                others.append(info)
-        if ended:
-            self._schedule.ended.update([(info.id, info.epoch) for info in ended])
-            self._outbox.put_all(self._outcome_builder.delivered_batch(ended, DISCARDED, DISCARD))
-            self._metrics.observe(DISCARD.transport.value, 0.0, len(ended))
-        return others
+                if find(recipient.address, info.sender_for(recipient)) is DISCARD:
+                    ended.append(info)
+        queue = self._schedule.queues.get(DISCARD) if ended else None
+        if queue is None or queue.suspended or queue.ready or not (ended := ended[: count_max()]):
+            return infos
+        epochs = {info.id: info.epoch for info in ended}
+        self._schedule.ended.update(epochs)
+        self._outbox.put_all(self._outcome_builder.delivered_batch(ended, DISCARDED, DISCARD))
+        self._metrics.observe(DISCARD.transport.value, 0.0, len(ended))
+        return [info for info in infos if info.id not in epochs]

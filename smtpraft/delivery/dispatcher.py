@@ -193,7 +193,7 @@ class Dispatcher:
 
     def may_begin_any(self) -> bool:
         """True if an attempt may begin now. If not, `go_on` is called when that changes."""
-        if self.room_for_results() <= 0 or (self.gate is not None and not self.gate()):
+        if self._room_for_results() <= 0 or (self.gate is not None and not self.gate()):
             return False
         if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()) or self._outbox.is_overdue():
             if self._lease_timer is None:
@@ -201,7 +201,11 @@ class Dispatcher:
             return False
         return True
 
-    def room_for_results(self) -> int:
+    def attempts_allowed(self) -> int:
+        """Return how many attempts may begin now."""
+        return self._room_for_results() if self.may_begin_any() else 0
+
+    def _room_for_results(self) -> int:
         """Return how many more results may be uncommitted."""
         return UNREPORTED_MAX - self._outbox.unreported - self._source.taken_ahead - self._reporter.notices_weight
 
@@ -226,16 +230,17 @@ class Dispatcher:
         due = len(queue.ready)
         if self._source.draining or queue.suspended or not due or queue.is_down(now):
             return
-        if queue.awaiting_trial >= AWAITING_TRIAL_MAX or self.is_too_early(queue, now):
+        if queue.awaiting_trial >= AWAITING_TRIAL_MAX or (queue.pace is not None and self.is_too_early(queue, now)):
             return
         queue.couriers.closes_idle = False
-        while due and queue.couriers.idle:
+        while queue.couriers.idle:
             queue.couriers.idle.pop()()  # wake the most recently used one, so that the others can time out
             due -= 1
-        if due and queue.couriers.blocked is not None:
+            if not due:
+                return
+        if queue.couriers.blocked is not None:
             queue.couriers.blocked()
-        if due:
-            due = self._growth.couriers_wanted(queue, due)
+        due = self._growth.couriers_wanted(queue, due)
         while due and queue.couriers.running < queue.slots_allowed(now):
             streams = queue.ready.streams()
             sender_routes: list[SenderRoute] = [sender_route] if sender_route else []

@@ -44,21 +44,25 @@ class DynamicThreshold:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._held: dict[str, int] = {}
+        self.held: dict[str | Stream, int] = {}
+        """By name. No value is 0."""
         self.used = 0
 
     def room(self, sender_route: SenderRoute) -> int:
         """Return how much `sender_route` may take now, until its sender and route together hold as much as is free."""
         gap = self._limit - self.used
         for name in sender_route:
-            gap -= self._held.get(name, 0)
+            gap -= self.held.get(name, 0)
         return max(0, (gap + len(sender_route)) // (len(sender_route) + 1))
 
-    def add(self, sender_route: SenderRoute, amount: int) -> None:
-        """Record that `sender_route` has taken `amount`, or has given it back if that is negative."""
-        held = self._held
+    def add(self, names: tuple[str | Stream, ...], amount: int) -> None:
+        """Record that mail has taken `amount`, or has given it back if that is negative.
+
+        `names` are its `SenderRoute`, and its stream if `Holdings` is to know it.
+        """
+        held = self.held
         self.used += amount
-        for name in sender_route:
+        for name in names:
             if total := held.get(name, 0) + amount:
                 held[name] = total
             else:

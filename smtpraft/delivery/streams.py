@@ -18,7 +18,7 @@ has its *place* in a queue only while its mail waits there, so nothing has to ex
 """
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 from typing import Final
 
@@ -60,24 +60,16 @@ class StreamWords:
 
 
 class Holdings:
-    """Counts each stream's recipients in memory, and so tells light streams from heavy ones.
+    """Tells light streams from heavy ones, by their recipients in memory.
 
     Taking turns does not help while a newsletter holds its sender's whole share of a limit and frees none of it, as
     happens at silent servers. A light stream then displaces some mail or couriers of a heavy stream, which leaves the
     sender's total unchanged.
     """
 
-    def __init__(self) -> None:
-        self._held: dict[Stream | str, int] = {}  # by stream, and by sender
-
-    def add(self, stream: Stream, amount: int) -> None:
-        """Record that `stream` has taken `amount`, or has given it back if that is negative."""
-        held = self._held
-        for name in (stream, stream[0]):
-            if total := held.get(name, 0) + amount:
-                held[name] = total
-            else:
-                held.pop(name, None)
+    def __init__(self, held: Mapping[Stream | str, int]) -> None:
+        """`held` has the count of each stream and of each sender. The caller keeps it up to date."""
+        self._held = held
 
     def is_light(self, stream: Stream, more: int = 0) -> bool:
         """True if `stream`, even with `more` added, holds at most 1/`LIGHT_SHARE` of what its sender holds."""

@@ -222,7 +222,7 @@ class Capacity:
         """Evict the newest due messages of a heavy stream on the route of `queue`. Return whether `weight` is freed."""
         memory = self._memory
         for item in list(itertools.islice(reversed(memory.items.values()), CANDIDATES_MAX)):
-            yields = item.sender_route[1] == queue.route and memory.holdings.yields_to(item.stream, light)
+            yields = item.route == queue.route and memory.holdings.yields_to(item.stream, light)
             if yields and _states_of(item) - {JobState.WAITING} == {JobState.READY}:
                 for other in self._spill_queues(item.info, now_ms):
                     self._backlog.spill_first((other, item.stream), [number_of(item.info.id)], item.weight)

@@ -42,8 +42,7 @@ class LoadedMessages:
         self.queues: dict[Destination, DestinationQueue] = {}
         self.waiting = WaitingJobs()
         self.threshold = DynamicThreshold(3 * loaded_max)
-        self.holdings = Holdings()
-        """The weight of each stream."""
+        self.holdings = Holdings(self.threshold.held)
 
     def __len__(self) -> int:
         return len(self.items)
@@ -73,14 +72,15 @@ class LoadedMessages:
 
     def weigh(self, item: Item, weight: int) -> None:
         """Set the weight of `item`."""
-        self.threshold.add(item.sender_route, weight - item.weight)
-        self.holdings.add(item.stream, weight - item.weight)
+        stream = item.stream
+        self.threshold.add((stream[0], item.route, stream), weight - item.weight)
         item.weight = weight
 
     def drop(self, item: Item) -> None:
         """Remove a message with all its jobs."""
-        for job in list(item.jobs.values()):
-            drop_job(job)
+        if item.jobs:
+            for job in list(item.jobs.values()):
+                drop_job(job)
         if self.items.get(item.info.id) is item:
             del self.items[item.info.id]
             self.weigh(item, 0)

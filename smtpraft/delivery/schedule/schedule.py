@@ -199,14 +199,13 @@ class Schedule:
         stream = (sender_of(info), self._words.of(info))
         if not self._capacity.admit(info, stream, weight, due_ms, now_ms, is_refill=is_refill):
             return
-        item = self._items[info.id] = Item(info, self._memory.routing, word=stream[1])
         queue = self._memory.queue_of(info, recipients[0])
-        item.sender_route = (stream[0], queue.route)
+        item = self._items[info.id] = Item(info, stream, queue.route, self._memory.routing)
         self._memory.weigh(item, weight)
         if len(recipients) > 1:
             self._arrange(item, now_ms)
             return
-        job = item.jobs[queue] = Job(item, queue, (recipients[0].ordinal,))  # nearly all messages
+        job = item.jobs[queue] = Job(item, stream, queue, (recipients[0].ordinal,))  # nearly all messages
         queue.loaded += 1
         self._place(job, due_ms, now_ms)
 
@@ -219,7 +218,7 @@ class Schedule:
             found.setdefault(self._memory.queue_of(item.info, recipient), []).append(recipient.ordinal)
         for queue, ordinals in found.items():
             if queue not in item.jobs:
-                item.jobs[queue] = Job(item, queue, tuple(ordinals))
+                item.jobs[queue] = Job(item, item.stream, queue, tuple(ordinals))
                 queue.loaded += 1
         self._place_each(item, list(item.jobs.values()), now_ms)
 
@@ -313,6 +312,10 @@ class Schedule:
 
     # --- Time
 
+    def has_timed_work(self) -> bool:
+        """False if no job waits and no search is wanted, so that the time does not matter."""
+        return bool(self._memory.waiting) or self.paging.has_unread()
+
     def next_due_ms(self, now_ms: int) -> int | None:
         """Return when the next job or search is due, or None if none is known."""
         first_ms = self._memory.waiting.first_due_ms()
@@ -335,29 +338,30 @@ class Schedule:
         ready = queue.ready
         found = None
         moves_left = REGROUP_AT_ONCE
-        while ready and found is None and moves_left > 0:
+        while moves_left > 0 and ready:
             job = ready.popleft()
             assert isinstance(job, Job)
             if job.state is not _READY:
                 continue
+            item = job.item
             job.recipients = job.due(now_ms, ATTEMPT_RECIPIENTS_MAX)
-            if job.item.is_stale or job.item.info.id in self.leaving:
+            if item.is_stale or item.info.id in self.leaving:
                 job.state = _IDLE  # until the message has been read again, or `end_leaving`
             elif not job.recipients:
                 job.state = _IDLE
-                self._arrange(job.item, now_ms)
-            elif job.item.routing != self._memory.routing and not self._fits_routes(job.item):
-                moves_left -= len(job.item.info.recipients)
-                self._arrange(job.item, now_ms)
-                self.woken[queue] = None  # it may have jobs left when this call has given up
-            else:
-                assert job.item.routing == self._memory.routing, "an attempt begins only by the current routes"
+                self._arrange(item, now_ms)
+            elif item.routing == self._memory.routing or self._fits_routes(item):
                 job.state = _BUSY
-                job.epoch = job.item.info.epoch
+                job.epoch = item.info.epoch
                 job.is_interrupted = False
                 if job.reported:
                     job.reported = {}
                 found = job
+                break
+            else:
+                moves_left -= len(item.info.recipients)
+                self._arrange(item, now_ms)
+                self.woken[queue] = None  # it may have jobs left when this call has given up
         if self.backlog.spilled_count:
             self._refills.request_all(queue)
         return found

@@ -25,7 +25,7 @@ def test_a_name_that_holds_nothing_is_forgotten():
     threshold = DynamicThreshold(9)
     threshold.add(("a", "mx"), 3)
     threshold.add(("a", "mx"), -3)
-    assert (threshold.used, threshold._held, threshold.room(("a", "mx"))) == (0, {}, 3)
+    assert (threshold.used, threshold.held, threshold.room(("a", "mx"))) == (0, {}, 3)
 
 
 def test_senders_take_turns_and_so_do_the_routes_of_each():

@@ -2,18 +2,22 @@
 
 from msgspec.structs import replace
 
+from smtpraft.delivery.fairness import sender_of
 from smtpraft.delivery.routes import DISCARD
 from smtpraft.delivery.schedule.connection_limits import STORE
 from smtpraft.delivery.schedule.destination import DestinationQueue, Ready
 from smtpraft.delivery.schedule.job import Item, Job
+from smtpraft.delivery.streams import NO_WORD
 
 from .schedules import message
 
 QUEUE = DestinationQueue(DISCARD, limits=STORE, probe_s=60, jitter=lambda: 1.0)
 
 
-def job(number: int, sender: str = "", *, is_bounce: bool = False) -> Job:
-    return Job(Item(replace(message(number), client_host=sender, is_bounce=is_bounce)), QUEUE, (0,))
+def job(number: int, sender: str = "", *, is_bounce: bool = False, word: str = NO_WORD) -> Job:
+    info = replace(message(number), client_host=sender, is_bounce=is_bounce)
+    stream = (sender_of(info), word)
+    return Job(Item(info, stream), stream, QUEUE, (0,))
 
 
 def names(jobs: list[Job]) -> list[str]:
@@ -32,7 +36,7 @@ def test_a_newsletter_does_not_hold_up_a_new_password() -> None:
 
 
 def worded(number: int, sender: str, word: str) -> Job:
-    return Job(Item(replace(message(number), client_host=sender), word=word), QUEUE, (0,))
+    return job(number, sender, word=word)
 
 
 def test_words_take_turns_within_the_turns_of_their_sender() -> None:
