@@ -51,6 +51,7 @@ class Discarder:
             return infos
         epochs = {info.id: info.epoch for info in ended}
         self._schedule.ended.update(epochs)
-        self._outbox.put_all(self._outcome_builder.delivered_batch(ended, DISCARDED, DISCARD))
+        for outcome in self._outcome_builder.delivered_batch(ended, DISCARDED, DISCARD):
+            self._outbox.put(None, outcome)
         self._metrics.observe(DISCARD.transport.value, 0.0, len(ended))
         return [info for info in infos if info.id not in epochs]
