@@ -17,7 +17,7 @@ cdef class ServerChannel:
     cdef public int _fd
     cdef public Py_ssize_t _wanted, messages
     cdef public str _broken
-    cdef public bint _paused, in_transaction, awaits_results, is_spent
+    cdef public bint _paused, in_transaction, awaits_results, has_follower, is_spent
     cdef Py_ssize_t _uncounted_bytes
     cdef double _patience_s, _deadline, _timer_at
     cdef object _timer

@@ -79,6 +79,8 @@ class ServerChannel:
         """True while the server has the beginning of a message, and has not answered its end."""
         self.awaits_results = False
         """True from the write of a final dot until all its replies have come."""
+        self.has_follower = False
+        """True if the next message was begun behind a final dot, so that replies to it may be buffered."""
         self.is_spent = False
         """True if this connection must not be used for another message."""
         self.messages = 0
@@ -87,7 +89,7 @@ class ServerChannel:
     @property
     def usable(self) -> bool:
         """True if another command may be sent on this connection."""
-        return not self._broken and not self.is_spent and not self.replies
+        return not self._broken and not self.is_spent and (self.has_follower or not self.replies)
 
     def quit(self) -> None:
         """Close the connection."""

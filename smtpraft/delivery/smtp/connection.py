@@ -265,7 +265,7 @@ class OutgoingConnection(ServerChannel, asyncio.Protocol):
         if layer is not None:
             end, following = end + following, b""
             if len(end) > RECORD_BYTES_MAX:
-                self.write(end[:-RECORD_BYTES_MAX])
+                self.write(memoryview(end)[:-RECORD_BYTES_MAX])
                 await self._flushed()
             end = layer.seal(end[-RECORD_BYTES_MAX:])  # nothing else is sent until `unseal`
             dot_bytes = len(end)
@@ -282,7 +282,7 @@ class OutgoingConnection(ServerChannel, asyncio.Protocol):
                     self.write(following[sent - len(end) :])
                 return True
             elif sent < len(end) - dot_bytes:
-                self.write(end[sent:-dot_bytes])
+                self.write(memoryview(end)[sent:-dot_bytes])
                 end = end[-dot_bytes:]
                 await self._flushed()
             else:  # the socket buffer is full, or the deadline had passed
