@@ -56,6 +56,7 @@ HELD_AS_NOTIFYING: Final = 3
 HELD_AS_KEPT: Final = 4
 
 _GIVEN_UP: Final = (RecipientState.FAILED, RecipientState.EXPIRED)
+_WITH_RESULT: Final = (*_GIVEN_UP, RecipientState.DELIVERED)
 _NOT_REACHED: Final = (*_GIVEN_UP, RecipientState.DELETED)
 
 
@@ -272,22 +273,14 @@ class QueuedMessage(msgspec.Struct, gc=False):
 
     def counts_for(self, outcome: OutcomeHeader) -> bool:
         """True if `outcome` has results, and each is the next attempt for a different open or deleted recipient."""
-        recipients = self.recipients
-        count = len(recipients)
-        seen = -1 if len(outcome.results) == 1 else 0
-        for result in outcome.results:
-            if result.ordinal >= count:
+        recipients, results = self.recipients, outcome.results
+        for result in results:
+            if result.ordinal >= len(recipients):
                 return False
             recipient = recipients[result.ordinal]
-            has_result = recipient.state.final and recipient.state is not RecipientState.DELETED
-            if has_result or result.attempt != recipient.attempts + 1:
+            if recipient.state in _WITH_RESULT or result.attempt != recipient.attempts + 1:
                 return False
-            if seen >= 0:
-                bit = 1 << result.ordinal
-                if seen & bit:
-                    return False
-                seen |= bit
-        return bool(outcome.results)
+        return len(results) == 1 or 0 < len(results) == len({result.ordinal for result in results})
 
     def completed_by(self, outcome: OutcomeHeader) -> bool:
         """True if `outcome` reports delivery to exactly the recipients that are still open, deleted ones aside."""

@@ -10,6 +10,7 @@ Invariant: results and tables are deterministic. They never depend on which mess
 
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -127,6 +128,8 @@ _REPEAT_EFFECT: Final = struct.Struct(">BQ")  # 2 | the number of the first copy
 _REFUSED: Final = {refusal: b"\x00" + bytes([refusal]) for refusal in Refusal}
 _APPLIED: Final = b"\x01"
 _NO_ORDINALS: Final[tuple[int, ...]] = ()
+_number: Final = attrgetter("number")
+_bounce_bytes: Final = attrgetter("bounce_bytes")
 _DELIVERED: Final = STATE_NUMBERS[RecipientState.DELIVERED]
 
 
@@ -155,6 +158,7 @@ class Queue:
         self._messages: dict[int, QueuedMessage] = {}
         self._cached_recipients = 0
         self._routine_from = 0  # no routine kept message has a lower number; only shortens a query
+        self._uploads_from_ms = 0  # no unfinished upload has an earlier chunk; only saves a query
         # Changes that `write` has yet to store:
         self._dirty: dict[int, QueuedMessage] = {}
         self._recipients: dict[tuple[int, int], Recipient] = {}  # changed recipients of stored messages
@@ -327,21 +331,20 @@ class Queue:
 
     def _chunk(self, item: Command, header: ChunkHeader, body_offset: int) -> tuple[object, bytes]:
         # Expire abandoned uploads: a chunk can commit after its FORGET_UPLOAD, or its node can die.
-        self._store.forget_uploads("stamp_ms < ?", (self.now_ms - UPLOAD_MS_MAX,))
-        if self._store.has_chunk(item.node, header.upload, header.number):
-            return _refused(Refusal.CHUNK_REPEATED)
+        if self._uploads_from_ms < (limit_ms := self.now_ms - UPLOAD_MS_MAX):
+            self._store.forget_uploads("stamp_ms < ?", (limit_ms,))
+            oldest_ms = self._store.oldest_upload_ms()
+            self._uploads_from_ms = self.now_ms if oldest_ms is None else oldest_ms
         body_bytes = len(item.data) - body_offset
-        self._store.insert_chunk(
-            (item.index, item.node, header.upload, header.number, self.now_ms, body_offset, body_bytes)
-        )
-        return body_bytes, _APPLIED
+        chunk = (item.index, item.node, header.upload, header.number, self.now_ms, body_offset, body_bytes)
+        return (body_bytes, _APPLIED) if self._store.insert_chunk(chunk) else _refused(Refusal.CHUNK_REPEATED)
 
     def _record(
         self, item: Command, header: OutcomesHeader | FullOutcomesHeader, body_offset: int
     ) -> tuple[object, bytes]:
-        if sum(outcome.bounce_bytes for outcome in header.outcomes) != len(item.data) - body_offset:
+        if sum(map(_bounce_bytes, header.outcomes)) != len(item.data) - body_offset:
             return _refused(Refusal.MALFORMED)
-        self._fetch(outcome.number for outcome in header.outcomes)
+        self._fetch(map(_number, header.outcomes))
         effects = bytearray()
         ordinal, header_end = 0, body_offset
         reduced: dict[int, OutcomeHeader] = {}  # by place: the outcomes without their void results
@@ -383,7 +386,7 @@ class Queue:
         assert not isinstance(decoded, Refusal)
         assert isinstance(decoded[1], OutcomesHeader | FullOutcomesHeader)
         outcomes = [decoded[1].outcomes[place] for place in places]
-        self._fetch(outcome.number for outcome in outcomes)
+        self._fetch(map(_number, outcomes))
         return outcomes
 
     def record_outcome(self, item: Command, outcome: OutcomeHeader, ordinal: int = 0, offset: int = 0) -> int:

@@ -61,12 +61,13 @@ _MESSAGE_COLUMNS: Final = (
     "id, owner, epoch, held, due_ms, flags, accepted_ms, size_bytes, body_offset, body_bytes,"
     " accepted_by, sender, client_host, helo, auth"
 )
+_MESSAGE_WIDTH: Final = _MESSAGE_COLUMNS.count(",") + 1
 RECIPIENT_COLUMNS: Final = (
     "message, ordinal, address, state, attempts, next_attempt_ms, last_attempt_ms, last_status, last_reply"
 )
 
 # Rows are inserted up to 64 to a statement, which then needs only one step and one release of the GIL.
-_ROWS: Final = (64, 16, 4, 1)
+_ROWS: Final = (64, 32, 16, 8, 4, 2, 1)
 
 
 def _upserts(table: str, width: int) -> dict[int, str]:
@@ -348,10 +349,7 @@ class Store:
         at, left = 0, len(rows)
         for count in _ROWS:
             while left >= count:
-                values: list[int | str | bytes] = []
-                for row in rows[at : at + count]:
-                    values += row
-                self._cursor.execute(statements[count], values)
+                self._cursor.execute(statements[count], list(itertools.chain.from_iterable(rows[at : at + count])))
                 at += count
                 left -= count
 
@@ -464,21 +462,22 @@ class Store:
 
     # Uploads: large bodies that arrive in chunks
 
-    def has_chunk(self, node: str, upload: int, number: int) -> bool:
-        return bool(
-            self._column(
-                "SELECT 1 FROM chunks WHERE message IS NULL AND node = ? AND upload = ? AND number = ?",
-                (node, upload, number),
-            )
-        )
+    def insert_chunk(self, chunk: tuple[int, str, int, int, int, int, int]) -> bool:
+        """Insert a chunk, given as (entry, node, upload, number, stamp_ms, body_offset, body_bytes).
 
-    def insert_chunk(self, chunk: tuple[int, str, int, int, int, int, int]) -> None:
-        """Insert a chunk, given as (entry, node, upload, number, stamp_ms, body_offset, body_bytes)."""
-        if self.has_total:
-            row = (*chunk, chunk_sum(chunk, None))
-            self._cursor.execute("INSERT INTO chunks VALUES (?, ?, ?, ?, NULL, ?, ?, ?, ?)", row)
-        else:
-            self._cursor.execute("INSERT INTO chunks VALUES (?, ?, ?, ?, NULL, ?, ?, ?)", chunk)
+        Return False, and change nothing, if its unfinished upload already has a chunk with this number.
+        """
+        row, checksum = ((*chunk, chunk_sum(chunk, None)), ", ?") if self.has_total else (chunk, "")
+        self._cursor.execute(
+            f"INSERT INTO chunks VALUES (?, ?, ?, ?, NULL, ?, ?, ?{checksum})"
+            " ON CONFLICT (node, upload, number) WHERE message IS NULL DO NOTHING",
+            row,
+        )
+        return self._cursor.connection.changes() == 1
+
+    def oldest_upload_ms(self) -> int | None:
+        """Return the earliest stamp among the chunks of unfinished uploads, or None if there are none."""
+        return cast("int | None", self._cursor.execute("SELECT min(stamp_ms) FROM chunks WHERE message IS NULL").get)
 
     def uploaded(self, node: str, upload: int) -> list[tuple[int, BodyPart]]:
         """Return (number, location) for each chunk of an unfinished upload, in order."""
@@ -730,23 +729,7 @@ def each_body(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]
 
 
 def message_row(message: QueuedMessage) -> MessageRow:
-    return (
-        message.number,
-        message.owner,
-        message.epoch,
-        message.held,
-        message.due_ms,
-        message.flags,
-        message.accepted_ms,
-        message.size_bytes,
-        message.body_offset,
-        message.body_bytes,
-        message.accepted_by,
-        message.sender,
-        message.client_host,
-        message.helo,
-        message.auth,
-    )
+    return msgspec.structs.astuple(message)[:_MESSAGE_WIDTH]
 
 
 def recipient_row(message: int, recipient: Recipient) -> RecipientRow:
