@@ -136,6 +136,7 @@ FLAGS_FROM_CLIENT: Final = FLAG_SMTPUTF8 | FLAG_8BITMIME
 STATES: Final = tuple(RecipientState)
 """Recipient states, indexed by the numbers that commands and the database use. Append only."""
 STATE_NUMBERS: Final = {state: number for number, state in enumerate(STATES)}
+_NO_RESULTS: Final = (RecipientState.QUEUED, RecipientState.DELETED)
 
 REPLY_CHARS_MAX: Final = 1000  # a reply can have several lines of 512 (RFC 5321 §4.5.3.1.5)
 REASON_CHARS_MAX: Final = 200  # it is stored with each open recipient
@@ -602,29 +603,56 @@ def outcome_header(outcome: Outcome, *, names_servers: bool = False, with_verdic
     Raises:
         ValueError: the message id is invalid, the bounce is too long, or a result is missing or invalid.
     """
-    if len(outcome.bounce) > CHUNK_BYTES:
-        raise ValueError(f"a bounce of {len(outcome.bounce)} bytes: at most {CHUNK_BYTES}")
+    return outcome_headers([outcome], names_servers=names_servers, with_verdicts=with_verdicts)[0]
+
+
+def outcome_headers(
+    outcomes: Sequence[Outcome], *, names_servers: bool = False, with_verdicts: bool = False
+) -> list[OutcomeHeader]:
+    """Return `outcome_header` of each outcome. Results that consecutive outcomes share are checked only once."""
+    headers: list[OutcomeHeader] = []
+    shared = None
+    for outcome in outcomes:
+        if outcome.results is not shared:
+            shared = outcome.results
+            results, kind = _result_headers(outcome, names_servers, with_verdicts)
+        if outcome == Outcome(outcome.message, outcome.epoch, outcome.results):
+            headers.append(kind(number_of(outcome.message), outcome.epoch, results, 0, 0))
+        else:
+            headers.append(_flagged_header(outcome, results, kind))
+    return headers
+
+
+def _result_headers(
+    outcome: Outcome, names_servers: bool, with_verdicts: bool
+) -> tuple[list[Any], type[OutcomeHeader]]:
+    """Return the outcome's results, and the oldest version of an outcome that can hold them."""
     if not outcome.results:
         raise ValueError(f"an outcome for {outcome.message} without results")
-    is_full = names_servers or bool(outcome.bounce and outcome.bounce_recipients)
-    has_verdicts = False
+    kind = FullOutcomeHeader if names_servers else OutcomeHeader
     results: list[Any] = []
     for result in outcome.results:
-        if result.state is RecipientState.QUEUED or result.state is RecipientState.DELETED:
+        if result.state in _NO_RESULTS:
             raise ValueError(f"an attempt at {outcome.message} cannot end in {result.state}")
         if not 0 <= result.delay_ms <= 2**40 or result.attempt < 1 or result.ordinal < 0:
             raise ValueError(f"out of bounds: {result}")
-        ordinal, attempt, state, delay_ms = result.ordinal, result.attempt, STATE_NUMBERS[result.state], result.delay_ms
         reply = _utf8(result.reply[:REPLY_CHARS_MAX])
-        facts = (ordinal, attempt, state, delay_ms, result.status, reply)
+        facts = (result.ordinal, result.attempt, STATE_NUMBERS[result.state], result.delay_ms, result.status, reply)
         where = (_utf8(result.server[:SERVER_CHARS_MAX]), result.tls) if names_servers else ("", "")
         if with_verdicts and (result.is_dead or result.is_moving):
-            has_verdicts = True
+            kind = VerdictOutcomeHeader
             results.append(VerdictResultHeader(*facts, *where, result.is_dead, result.is_moving))
         elif names_servers:
             results.append(FullResultHeader(*facts, *where))
         else:
             results.append(ResultHeader(*facts))
+    return results, kind
+
+
+def _flagged_header(outcome: Outcome, results: list[Any], kind: type[OutcomeHeader]) -> OutcomeHeader:
+    """Return the header of an outcome that has a notification or flags, in the version `kind` or a later one."""
+    if len(outcome.bounce) > CHUNK_BYTES:
+        raise ValueError(f"a bounce of {len(outcome.bounce)} bytes: at most {CHUNK_BYTES}")
     flags = FLAG_SMTPUTF8 if outcome.bounce_smtputf8 else 0
     if not outcome.bounce.isascii():
         flags |= FLAG_8BITMIME
@@ -636,32 +664,14 @@ def outcome_header(outcome: Outcome, *, names_servers: bool = False, with_verdic
         flags |= FLAG_SILENCED
     flags |= FLAG_ROUTINE * outcome.is_routine | FLAG_NO_REPLY * outcome.is_no_reply | FLAG_LOOP * outcome.is_loop
     fields = (number_of(outcome.message), outcome.epoch, results, len(outcome.notifications), flags)
+    has_verdicts = kind is VerdictOutcomeHeader
     if (copy := outcome.copy) is not None:
         copy_flags = flags & FLAG_ROUTINE | FLAG_NO_REPLY * copy.is_no_reply
-        kind = VerdictOutcomeHeader if has_verdicts else CopiedOutcomeHeader
-        return kind(*fields, outcome.bounce_recipients, len(copy.content), copy_flags, copy.recipients)
-    if has_verdicts:
-        return VerdictOutcomeHeader(*fields, outcome.bounce_recipients if outcome.bounce else ())
-    if is_full:
-        return FullOutcomeHeader(*fields, outcome.bounce_recipients if outcome.bounce else ())
-    return OutcomeHeader(*fields)
-
-
-def outcome_headers(
-    outcomes: Sequence[Outcome], *, names_servers: bool = False, with_verdicts: bool = False
-) -> list[OutcomeHeader]:
-    """Return `outcome_header` of each outcome. Results that consecutive outcomes share are checked only once."""
-    headers: list[OutcomeHeader] = []
-    kind: type[OutcomeHeader] = FullOutcomeHeader if names_servers else OutcomeHeader
-    shared = None
-    for outcome in outcomes:
-        is_plain = not (outcome.bounce or outcome.bounce_smtputf8 or outcome.warns or outcome.is_own or outcome.is_loop)
-        if is_plain and outcome.results is shared and not outcome.is_silenced:
-            headers.append(kind(number_of(outcome.message), outcome.epoch, headers[-1].results, 0, 0))
-        else:
-            headers.append(outcome_header(outcome, names_servers=names_servers, with_verdicts=with_verdicts))
-            shared = outcome.results
-    return headers
+        copied = VerdictOutcomeHeader if has_verdicts else CopiedOutcomeHeader
+        return copied(*fields, outcome.bounce_recipients, len(copy.content), copy_flags, copy.recipients)
+    if outcome.bounce and outcome.bounce_recipients:
+        return (VerdictOutcomeHeader if has_verdicts else FullOutcomeHeader)(*fields, outcome.bounce_recipients)
+    return kind(*fields)
 
 
 def outcome_bytes(header: OutcomeHeader) -> int:
