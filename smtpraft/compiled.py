@@ -15,7 +15,10 @@ import sys
 from importlib import import_module
 from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES, ExtensionFileLoader, FileFinder, SourceFileLoader
 from types import ModuleType
-from typing import Final
+
+TYPE_CHECKING = False  # `sendmail` loads this module, and does without `typing`
+if TYPE_CHECKING:
+    from typing import Final
 
 _PURE_VARIABLE: Final = "SMTPRAFT_PURE"
 _FAST_PATH_VARIABLE: Final = "SMTPRAFT_LANE"

@@ -26,7 +26,7 @@ from smtpraft.settings.loading import load_or_fail
 def dns(client: ApiClient, arguments: Namespace) -> int:
     """Print the records that the configuration needs. The exit status is 0 only if all are published correctly."""
     path = local_nodes(arguments.config, os.environ)[0].path
-    loaded = load_or_fail(str(path) if path else None, as_unit=True)
+    loaded = load_or_fail(path, as_unit=True)
     if set(loaded.sources.values()) == {"default"}:
         raise CommandError(Exit.CONFIG, "there is no configuration here: name the file of a node, --config FILE")
     settings = in_effect(loaded, lambda: client)

@@ -1,14 +1,13 @@
 """The program's entry point: parses the command line, runs one command and returns its exit status (sysexits)."""
 
-import contextlib
 import errno
 import gc
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from importlib import import_module
-from typing import Final
 lazy from argparse import Namespace
+lazy from typing import Final
 
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import printable, set_output_fallback
@@ -36,11 +35,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         first = words[0] if words else ""
         if first == "sendmail":
-            with _collector_paused(owns_process):
+            with _CollectorPause(owns_process):
                 from smtpraft.cli.sendmail.program import sendmail  # not lazy: it must load inside this block
             status = sendmail(words[1:])
         else:
-            with _collector_paused(owns_process):
+            with _CollectorPause(owns_process):
                 arguments = build_parser(first).parse_args(words)
                 if owns_process and arguments.command == _SERVE:
                     _import_aiohttp()
@@ -78,18 +77,20 @@ def _command_of(arguments: Namespace) -> Command:
     return with_client(function) if needs_client else function
 
 
-@contextlib.contextmanager
-def _collector_paused(owns_process: bool) -> Iterator[None]:
-    """Keep the garbage collector off the modules that the block imports: searching them takes a tenth of a start."""
-    if not owns_process:
-        yield
-        return
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.freeze()
-        gc.enable()
+class _CollectorPause:
+    """Keeps the garbage collector off the modules that the block imports: searching them takes a tenth of a start."""
+
+    def __init__(self, owns_process: bool) -> None:
+        self._owns_process = owns_process
+
+    def __enter__(self) -> None:
+        if self._owns_process:
+            gc.disable()
+
+    def __exit__(self, *_: object) -> None:
+        if self._owns_process:
+            gc.freeze()
+            gc.enable()
 
 
 def _import_aiohttp() -> None:

@@ -8,19 +8,20 @@
 The endpoint is the node's Unix socket if this user can open it, otherwise `admin.listen`.
 """
 
-import contextlib
-import ipaddress
 import os
 import socket
+from collections import namedtuple
 from collections.abc import Mapping
-from pathlib import Path
-from typing import Any, Final, NamedTuple
+lazy import contextlib
+lazy import ipaddress
+lazy from pathlib import Path
+lazy from typing import Any, Final
 
 from smtpraft.client.exits import CommandError, Exit
 lazy from smtpraft.client.toml_file import parse_toml, read_document
 
 PORT_DEFAULT: Final = 8025
-ETC: Final = Path("/etc/smtpraft")
+ETC: Final = "/etc/smtpraft"
 ALIASES_FILE: Final = "aliases"
 """The file in `ETC` that `sendmail` reads beside /etc/aliases."""
 DEFAULTS: Final[dict[str, str | bool | list[str]]] = {
@@ -38,21 +39,25 @@ DEFAULTS: Final[dict[str, str | bool | list[str]]] = {
     "acme.enabled": False,
 }
 """A copy of the defaults in `smtpraft.config`, which is too slow to import for a client command."""
+_SET_BY_UNIT: Final = ("node.data_dir", "admin.token_file")
+"""Those of `DEFAULTS` that `unit_variables` may set."""
 
 
-class LocalEndpoint(NamedTuple):
+class LocalEndpoint(namedtuple("LocalEndpoint", "endpoint token_file", defaults=[""])):  # noqa: PYI024
     """A node's admin endpoint and the file with its token ("" if it needs none)."""
 
+    __slots__ = ()
     endpoint: str
-    token_file: str = ""
+    token_file: str
 
 
-class LocalNode(NamedTuple):
+class LocalNode:
     """A local node's configuration: the file (None if it has none), the parsed document, and the environment."""
 
-    path: Path | None
-    document: Mapping[str, Any]
-    environ: Mapping[str, str]
+    def __init__(self, path: str | None, document: Mapping[str, Any], environ: Mapping[str, str]) -> None:
+        self.path: Final = path
+        self.document: Final = document
+        self.environ: Final = environ
 
     @property
     def has_certificate(self) -> bool:
@@ -75,7 +80,7 @@ class LocalNode(NamedTuple):
         section, _, key = name.partition(".")
         content = self.document.get(section)
         written = content.get(key) if isinstance(content, dict) else None
-        unit_defaults = unit_variables(str(self.path)) if self.path is not None else {}
+        unit_defaults = unit_variables(self.path) if name in _SET_BY_UNIT else {}
         return self.environ.get(_variable(name)) or written or unit_defaults.get(_variable(name)) or DEFAULTS[name]
 
 
@@ -89,7 +94,7 @@ def local_nodes(config: str | None, environ: Mapping[str, str]) -> list[LocalNod
     for file in config_files(config, environ):
         _, document, problems = read_document(file)
         if not problems:
-            found.append(LocalNode(Path(file), document, environ))
+            found.append(LocalNode(file, document, environ))
         elif config or environ.get("SMTPRAFT_CONFIG"):
             raise CommandError(Exit.CONFIG, *problems)
     return found or [LocalNode(None, {}, environ)]
@@ -102,7 +107,7 @@ def config_files(config: str | None, environ: Mapping[str, str]) -> list[str]:
     if any(_variable(name) in environ for name in DEFAULTS):
         return []
     try:
-        return sorted(map(str, ETC.glob("*.toml")))
+        return sorted(os.path.join(ETC, name) for name in os.listdir(ETC) if name.endswith(".toml"))
     except OSError:
         return []
 
@@ -166,7 +171,7 @@ def unit_variables(path: str | None) -> dict[str, str]:
 def system_root(path: str | None) -> Path | None:
     """Return the root of the system in whose `etc/smtpraft` the file at `path` is, or None if it is elsewhere."""
     folder = Path(path or "").resolve().parent
-    return folder.parents[1] if path is not None and folder.parts[-2:] == ETC.parts[-2:] else None
+    return folder.parents[1] if path is not None and folder.parts[-2:] == Path(ETC).parts[-2:] else None
 
 
 def _variable(name: str) -> str:
@@ -183,8 +188,7 @@ def _endpoint_of(node: LocalNode) -> LocalEndpoint:
 
 def _data_dirs(node: LocalNode) -> list[str]:
     """Return the possible data directories of a node: its file's, and the one that its unit sets."""
-    unit_defaults = unit_variables(str(node.path)) if node.path is not None else {}
-    named = (node.setting("node.data_dir"), unit_defaults.get(_variable("node.data_dir"), ""))
+    named = (node.setting("node.data_dir"), unit_variables(node.path).get(_variable("node.data_dir"), ""))
     return list(dict.fromkeys(filter(None, named)))
 
 
@@ -218,11 +222,9 @@ def dialled(text: str) -> str:
         host, _, port = text.partition(":")
     elif text.isascii() and text.isdigit():
         host, port = "", text
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        host = host or "127.0.0.1"
-    else:
-        if address.is_unspecified:
-            host = "127.0.0.1" if address.version == 4 else "::1"
+    if host in ("", "0.0.0.0"):  # noqa: S104
+        host = "127.0.0.1"
+    elif ":" in host:
+        with contextlib.suppress(ValueError):
+            host = "::1" if ipaddress.IPv6Address(host).is_unspecified else host
     return f"[{host}]:{port or PORT_DEFAULT}" if ":" in host else f"{host}:{port or PORT_DEFAULT}"

@@ -4,8 +4,8 @@ import codecs
 import io
 import sys
 from collections.abc import Callable, Sequence
-from typing import Final
 lazy import json
+lazy from typing import Final
 
 from smtpraft.client.exits import Exit
 

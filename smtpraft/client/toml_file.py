@@ -5,8 +5,7 @@ TOML is UTF-8, but a file with a byte-order mark is decoded as the mark says (Wi
 
 import re
 import tomllib
-from pathlib import Path
-from typing import Any, Final
+lazy from typing import Any, Final
 
 from smtpraft.runtime.keyfiles.files import as_utf8
 
@@ -82,7 +81,8 @@ def read_document(path: str) -> tuple[str, dict[str, Any], list[str]]:
     A line that is not valid TOML is left out of the document, so that the other lines can still be checked.
     """
     try:
-        text = as_utf8(Path(path).read_bytes()).decode()
+        with open(path, "rb") as file:
+            text = as_utf8(file.read()).decode()
     except OSError as error:
         return "", {}, [f"{path}: cannot read the configuration: {error.strerror}"]
     except UnicodeDecodeError as error:

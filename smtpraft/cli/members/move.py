@@ -133,7 +133,7 @@ def _own_file(config: str | None) -> tuple[Path | None, Config | None]:
 
 
 def _machine_of(file: Path) -> NewMachine:
-    installs = file.parent == ETC and has_systemd()
+    installs = file.parent == Path(ETC) and has_systemd()
     return NewMachine(Namespace(no_install=not installs, folder=str(file.parent), set=None))
 
 

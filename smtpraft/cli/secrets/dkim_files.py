@@ -44,7 +44,7 @@ def new(arguments: Namespace) -> int:
         raise CommandError(Exit.USAGE, "--out and --selector cannot be empty: give a value, or leave the option out")
     domain = canonical_domain(arguments.domain)
     selector = arguments.selector or ("ed1" if arguments.ed25519 else "s1")
-    path = Path(arguments.out or local_node.ETC / KEYS / f"dkim-{domain}-{selector}.pem")
+    path = Path(arguments.out or f"{local_node.ETC}/{KEYS}/dkim-{domain}-{selector}.pem")
     setting = DkimKeySettings(domain, selector, os.path.abspath(path))
     if problems := list(key_name_problems(setting)):
         raise CommandError(Exit.USAGE, *problems)
@@ -74,7 +74,7 @@ def new(arguments: Namespace) -> int:
     print(f"{path} has a new private key, which only {readers} may read.\n")
     print(f"1. Publish this record in the zone of {domain}:\n\n{to_publish(name, 'TXT', record)}\n")
     print("2. Copy the file to the same path on every node. The user that the node runs as must be able to read it.")
-    if Path(setting.key_file).is_relative_to(local_node.ETC / KEYS):
+    if Path(setting.key_file).is_relative_to(Path(local_node.ETC, KEYS)):
         print("   Under smtpraft@.service, step 4 sees to that.\n")
     else:
         print(f"   Under smtpraft@.service: chgrp {KEY_GROUP} FILE; chmod 640 FILE\n")
@@ -97,8 +97,8 @@ def _write_with_link(path: Path, pem: bytes) -> None:
     Raises:
         OSError: either exists already, or cannot be written. Neither was created.
     """
-    link = local_node.ETC / path.name
-    local_node.ETC.mkdir(mode=0o755, exist_ok=True)
+    link = Path(local_node.ETC, path.name)
+    link.parent.mkdir(mode=0o755, exist_ok=True)
     with contextlib.suppress(FileExistsError):
         path.parent.mkdir(mode=0o755)
         share_with_unit(path.parent)

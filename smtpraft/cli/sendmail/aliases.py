@@ -10,8 +10,7 @@ The file is read for each message, so `newaliases` only prints all warnings. A n
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from pathlib import Path
-from typing import Final, NamedTuple
+lazy from typing import Final
 
 from smtpraft.cli.sendmail.machinefile import read_machine_file
 from smtpraft.client import local_node
@@ -19,15 +18,16 @@ from smtpraft.protocols.mail.aliastext import ENTRY, logical_lines, read_address
 from smtpraft.protocols.mail.hostdomain import is_own_name
 from smtpraft.protocols.mail.mailbox import split, unquoted
 
-FILE: Final = Path("/etc/aliases")
+FILE: Final = "/etc/aliases"
 _COMMENT: Final = re.compile(r'("[^"\n]*+"|\([^()\n]*+\))|(?<![^\s,:])#.*')  # a word's first #, unless it is enclosed
 
 
-class _Entry(NamedTuple):
-    place: str
-    """The file and the line number."""
-    targets: str | None
-    """None if the line has no colon."""
+class _Entry:
+    def __init__(self, place: str, targets: str | None) -> None:
+        self.place: Final = place
+        """The file and the line number."""
+        self.targets: Final = targets
+        """None if the line has no colon."""
 
 
 class MachineAliases:
@@ -36,7 +36,7 @@ class MachineAliases:
     def __init__(self, hostname: str, warn: Callable[[str], None]) -> None:
         self._hostname = hostname
         self._warn = warn
-        self._files = [_entries(path, warn) for path in (FILE, local_node.ETC / local_node.ALIASES_FILE)]
+        self._files = [_entries(path, warn) for path in (FILE, f"{local_node.ETC}/{local_node.ALIASES_FILE}")]
         self._targets: dict[str, list[str]] = {}
 
     def expanded(self, addresses: Iterable[str]) -> list[str]:
@@ -101,7 +101,7 @@ class MachineAliases:
         return addresses
 
 
-def _entries(path: Path, warn: Callable[[str], None]) -> dict[str, list[_Entry]]:
+def _entries(path: str, warn: Callable[[str], None]) -> dict[str, list[_Entry]]:
     """Return the entries of a file, by their names in lower case."""
     found: dict[str, list[_Entry]] = {}
     for number, line in logical_lines(_COMMENT.sub(r"\1", read_machine_file(path, warn))):

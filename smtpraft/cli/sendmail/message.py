@@ -13,8 +13,9 @@ import codecs
 import os
 import re
 import time
+from collections import namedtuple
 from collections.abc import Callable, Sequence
-from typing import BinaryIO, Final, NamedTuple
+lazy from typing import BinaryIO, Final
 
 from smtpraft.cli.sendmail.aliases import MachineAliases
 from smtpraft.client.exits import CommandError, Exit
@@ -25,10 +26,10 @@ from smtpraft.protocols.mail.mailbox import complete, split
 
 _BLOCK_BYTES: Final = 1024 * 1024
 _LONE_DOT: Final = re.compile(rb"(?:\A|\n)\.\r?\n")
-_MBOX_LINE: Final = re.compile(rb">?From (?>.*?\b\d\d?:\d\d\b)(?>.*?\b\d{4}\b).*\n")  # a time, then a year
-_NEARLY_MBOX: Final = re.compile(rb">?From .*\n(?=[!-9;-~]+:)")
+_MBOX_LINE: Final = rb">?From (?>.*?\b\d\d?:\d\d\b)(?>.*?\b\d{4}\b).*\n"  # a time, then a year
+_PREAMBLE: Final = rb"(?>%b|%b)*+(?P<undated>>?From .*\n(?=[!-9;-~]+:))?" % (_MBOX_LINE, codecs.BOM_UTF8)
+_PREAMBLE_STARTS: Final = (b"From ", b">From ", codecs.BOM_UTF8)  # for other mail, the pattern is not compiled
 _BLANK_LINE: Final = re.compile(rb"\n[ \t][^\S\n]*+(?=\n)")
-_BOM: Final = re.compile(codecs.BOM_UTF8)
 _DROPPED: Final = frozenset((b"bcc", b"resent-bcc", b"return-path", b"content-length"))
 """Bcc is confidential. The others are out of date, and only final delivery may add them (RFC 5321 §4.4)."""
 _RECIPIENTS: Final = (b"to", b"cc", b"bcc")
@@ -38,9 +39,10 @@ _PIECE_CHARS_MAX: Final = 320  # of an invalid address, as a bounce names it
 _WORD_BYTES_MAX: Final = 45  # the text that fits an encoded word of 75 characters (RFC 2047 §2)
 
 
-class Mail(NamedTuple):
+class Mail(namedtuple("Mail", "sender recipients content")):  # noqa: PYI024
     """A message ready to send. Its lines end in CRLF, and its addresses have domains. `sender` may be ""."""
 
+    __slots__ = ()
     sender: str
     recipients: tuple[str, ...]
     content: bytes
@@ -69,19 +71,28 @@ class Mail(NamedTuple):
         return any(header.name(field) == name and field.partition(b":")[2].strip() for field in fields)
 
 
-class Author(NamedTuple):
+class Author:
     """The sender's identity, from the command line and the system."""
 
-    address: str
-    """The address of the user who runs the program. It may lack a domain."""
-    domain: str
-    """This machine's name, as far as it is known without DNS."""
-    sender: str | None = None
-    """The value of `-f`: "" or <> for the null sender, None if the option is absent."""
-    name: str = ""
-    aliases: MachineAliases | None = None
-    find_domain: Callable[[], str] | None = None
-    """Returns the domain for addresses without one, in place of `domain`. It may wait for DNS."""
+    def __init__(
+        self,
+        address: str,
+        domain: str,
+        sender: str | None = None,
+        name: str = "",
+        aliases: MachineAliases | None = None,
+        find_domain: Callable[[], str] | None = None,
+    ) -> None:
+        self.address: Final = address
+        """The address of the user who runs the program. It may lack a domain."""
+        self.domain: Final = domain
+        """This machine's name, as far as it is known without DNS."""
+        self.sender: Final = sender
+        """The value of `-f`: "" or <> for the null sender, None if the option is absent."""
+        self.name: Final = name
+        self.aliases: Final = aliases
+        self.find_domain: Final = find_domain
+        """Returns the domain for addresses without one, in place of `domain`. It may wait for DNS."""
 
     def complete(self, address: str) -> str:
         """Return `address` with a domain. `find_domain` is called only if it has none."""
@@ -94,11 +105,12 @@ class Author(NamedTuple):
         return tuple(dict.fromkeys(map(self.complete, self.aliases.expanded(addresses) if self.aliases else addresses)))
 
 
-class _Field(NamedTuple):
-    name: bytes
-    """In lower case."""
-    raw: bytes
-    """All of its lines, each with its CRLF."""
+class _Field:
+    def __init__(self, name: bytes, raw: bytes) -> None:
+        self.name: Final = name
+        """In lower case."""
+        self.raw: Final = raw
+        """All of its lines, each with its CRLF."""
 
     @property
     def value(self) -> str:
@@ -161,11 +173,10 @@ def _split(text: bytes) -> tuple[list[_Field], bytes]:
     """Return the header fields and the body. If the first line is not a field, the whole text is the body."""
     fields: list[_Field] = []
     start = 0
-    while match := _MBOX_LINE.match(text, start) or _BOM.match(text, start):
-        start = match.end()
-    if match := _NEARLY_MBOX.match(text, start):  # no date, so it may be real text: keep it
-        fields.append(_Field(b"x-mailbox-line", b"X-Mailbox-Line: " + match[0]))
-        start = match.end()
+    if text.startswith(_PREAMBLE_STARTS) and (preamble := re.match(_PREAMBLE, text)):
+        start = preamble.end()
+        if line := preamble["undated"]:  # it may be real text: keep it
+            fields.append(_Field(b"x-mailbox-line", b"X-Mailbox-Line: " + line))
     for field in header.leading_fields(text, start):
         # Drop lines of white space only: some readers take them for the end of the header (RFC 5322 §3.2.2).
         fields.append(_Field(header.name(field), _BLANK_LINE.sub(b"", field)))

@@ -6,18 +6,19 @@ that mean nothing to smtpraft are accepted and ignored, because programs pass th
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+lazy from typing import Final
 
 from smtpraft.client.exits import CommandError, Exit
 
 
-class SendmailOption(NamedTuple):
+class SendmailOption:
     """One option. Its `letters` are synonyms. `value` is "" for a flag; with `attached` the value is optional."""
 
-    letters: str
-    value: str
-    help: str
-    attached: bool = False
+    def __init__(self, letters: str, value: str, summary: str, attached: bool = False) -> None:
+        self.letters: Final = letters
+        self.value: Final = value
+        self.help: Final = summary
+        self.attached: Final = attached
 
 
 _IGNORED: Final = "accepted for compatibility, and ignored"
@@ -64,8 +65,8 @@ MODES: Final = {
     "V": "version",
 }
 _BY_LETTER: Final = {letter: option for option in OPTIONS for letter in option.letters}
-_EXIM_PAIRS: Final = re.compile(r"M[a-z]{1,2}|[APX]")  # `-oMr spam-scanned`: the value is the next word
-_NUMBER: Final = re.compile(r"[0-9][0-9.,smhdw-]*")  # a value, not an address: `-d 0.1`, `-q 30m`
+_EXIM_PAIRS: Final = "M[a-z]{1,2}|[APX]"  # `-oMr spam-scanned`: the value is the next word
+_NUMBER: Final = "[0-9][0-9.,smhdw-]*"  # a value, not an address: `-d 0.1`, `-q 30m`
 _LONG: Final = ("servers", "send-kept", "no-keep", "help", "version")
 
 
@@ -181,9 +182,9 @@ def _cluster(word: str, left: list[str]) -> Iterator[tuple[str, str]]:
             yield letter, ""
             continue
         value = word[position:]
-        if not value and (not option.attached or (left and _NUMBER.fullmatch(left[-1]))):
+        if not value and (not option.attached or (left and re.fullmatch(_NUMBER, left[-1]))):
             value = _next(left, f"-{letter}")
-        elif letter == "o" and left and _EXIM_PAIRS.fullmatch(value):
+        elif letter == "o" and left and re.fullmatch(_EXIM_PAIRS, value):
             left.pop()
         yield letter, value
         return
@@ -206,7 +207,7 @@ def _mode(letters: str) -> str:
 def _read_flush(request: Request, value: str) -> None:
     if request.mode == "daemon":  # `-bd -q30m`: the traditional way to start the daemon
         return
-    if _NUMBER.fullmatch(value):
+    if re.fullmatch(_NUMBER, value):
         request.mode = "daemon"
         return
     which = value.removeprefix("f")  # -qf: in the foreground

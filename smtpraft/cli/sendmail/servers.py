@@ -9,11 +9,11 @@ Listeners that need a login are skipped. Those for a load balancer are tried las
 A fault in a file or a variable is skipped with a warning, because cron does not send a message again.
 """
 
-import ipaddress
 import os
+from collections import namedtuple
 from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
-from typing import Final, NamedTuple
+lazy import ipaddress
+lazy from typing import Final
 
 from smtpraft.cli.sendmail.machinefile import read_machine_file
 from smtpraft.client import local_node
@@ -27,15 +27,16 @@ SOCKET_UNITS: Final = "/etc/systemd/system/sockets.target.wants/smtpraft@{}.sock
 PORT_DEFAULT: Final = 25
 PORT_OF_SOCKET_UNIT: Final = 25
 SUBMISSION_PORTS: Final = ("465", "587")
-_LOOPBACK: Final = ipaddress.IPv4Address("127.0.0.1")
+_LOOPBACK: Final = "127.0.0.1"
 
 
-class SubmissionServer(NamedTuple):
+class SubmissionServer(namedtuple("SubmissionServer", "host port proxied", defaults=[False])):  # noqa: PYI024
     """An SMTP server. `proxied` means that it expects a PROXY header from this machine, for a local load balancer."""
 
+    __slots__ = ()
     host: str
     port: int
-    proxied: bool = False
+    proxied: bool
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
@@ -85,7 +86,7 @@ def _local_nodes(environ: Mapping[str, str], warn: Callable[[str], None]) -> lis
     valid, faulty = [], []
     for file in local_node.config_files(None, environ):
         _, document, problems = read_document(file)
-        node = local_node.LocalNode(Path(file), document, environ)
+        node = local_node.LocalNode(file, document, environ)
         if not problems:
             valid.append(node)
         elif environ.get("SMTPRAFT_CONFIG") or os.access(file, os.R_OK):  # a node's file may be closed to users
@@ -104,10 +105,14 @@ def _listeners(node: local_node.LocalNode, warn: Callable[[str], None]) -> list[
         for server in _in_line(local_node.dialled(_address(text)), "smtp.listen", warn)
     ]
     found.sort(key=lambda server: server.proxied)  # the balancer's listeners last
-    if node.path is not None and os.path.exists(SOCKET_UNITS.format(node.path.stem)):
+    if node.path is not None and os.path.exists(_socket_unit(node.path)):
         same_port = [text for text in entries if text.endswith(f":{PORT_OF_SOCKET_UNIT}")]
-        found.insert(0, _for_node(node, SubmissionServer("127.0.0.1", PORT_OF_SOCKET_UNIT), same_port))
+        found.insert(0, _for_node(node, SubmissionServer(_LOOPBACK, PORT_OF_SOCKET_UNIT), same_port))
     return found
+
+
+def _socket_unit(config_file: str) -> str:
+    return SOCKET_UNITS.format(os.path.splitext(os.path.basename(config_file))[0])
 
 
 def _address(entry: str) -> str:
@@ -134,7 +139,7 @@ def _wants_login(role: str, address: str, has_certificate: bool) -> bool:
 
 
 def _in_file(warn: Callable[[str], None]) -> Iterator[SubmissionServer]:
-    path = local_node.ETC / SERVERS_FILE
+    path = f"{local_node.ETC}/{SERVERS_FILE}"
     for number, line in enumerate(read_machine_file(path, warn).split("\n"), start=1):
         yield from _in_line(line.partition("#")[0], f"{path}:{number}", warn)
 
@@ -163,10 +168,12 @@ def _server(word: str) -> SubmissionServer:
 def _is_host(text: str) -> bool:
     """True if `text` is a name or an IP address, with or without brackets."""
     host = text.strip("[]")
+    if dns_name(host):  # an IPv4 address has the form of a name
+        return True
     try:
-        ipaddress.ip_address(host)
+        ipaddress.IPv6Address(host)
     except ValueError:
-        return bool(dns_name(host))
+        return False
     return True
 
 
@@ -175,9 +182,9 @@ def _has_source(network: str, host: str) -> bool:
     try:
         source = ipaddress.ip_address(host)
     except ValueError:
-        source = _LOOPBACK
+        source = ipaddress.ip_address(_LOOPBACK)
     if source.version == 4 and source.is_loopback:
-        source = _LOOPBACK
+        source = ipaddress.ip_address(_LOOPBACK)
     try:
         return source in ipaddress.ip_network(network)
     except ValueError:

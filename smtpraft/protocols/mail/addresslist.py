@@ -6,9 +6,12 @@ parser rejects the whole list instead, in ways that differ between Python releas
 """
 
 import re
-from typing import Final, NamedTuple
 
 from smtpraft.protocols.mail.mailbox import canonical_domain, repaired, split
+
+TYPE_CHECKING = False  # `sendmail` loads this module, and does without `typing`
+if TYPE_CHECKING:
+    from typing import Final
 
 _QUOTED: Final = r'"(?>[^"\\]|\\.){0,1000}+"'  # bounded, because each unclosed quote scans ahead
 _TOKEN: Final = re.compile(
@@ -24,32 +27,31 @@ _TOKEN: Final = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
-_LABEL: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"  # RFC 1035 §2.3.4
-_DOMAIN: Final = re.compile(rf"(?=.{{1,255}}\Z){_LABEL}(?:\.{_LABEL})*|\[[0-9A-Za-z:.]+\]")
+_LABEL: Final = r"(?!-)[\w-]{1,63}+(?<!-)"  # RFC 1035 §2.3.4
+_DOMAIN: Final = re.compile(rf"(?=.{{1,255}}\Z){_LABEL}(?:\.{_LABEL})*|\[[0-9A-Za-z:.]+\]", re.ASCII)
 _LOCAL_PART_BYTES_MAX: Final = 255  # the same limit as the SMTP server's
 _WORD_CHARS_MAX: Final = 1024  # twice the longest address
 _ROUTE: Final = re.compile(r"(?:@[^:]*|mailto):", re.IGNORECASE)  # RFC 5321 §4.1.2: a source route is ignored
 _UNCLOSED_MAX: Final = 3  # each unclosed "(" scans the rest of the text, so later ones count as plain text
-_UNDISCLOSED: Final = re.compile(
-    r"undisclosed[- ]recipients?|\"undisclosed[- ]recipients?:?;?\"(?:@.*)?", re.IGNORECASE
-)
-"""The empty group `undisclosed-recipients:;`, and the forms in which programs have turned it into an address."""
+_UNDISCLOSED: Final = r'(?i)undisclosed[- ]recipients?|"undisclosed[- ]recipients?:?;?"(?:@.*)?'
 
 
-class ParsedAddresses(NamedTuple):
+class ParsedAddresses:
     """An address and its offsets in the text, without display name or brackets. It may lack a domain."""
 
-    start: int
-    end: int
-    address: str
+    def __init__(self, start: int, end: int, address: str) -> None:
+        self.start: Final = start
+        self.end: Final = end
+        self.address: Final = address
 
 
-class _Word(NamedTuple):
-    start: int
-    end: int
-    text: str
-    plain: bool
-    """False for a lone quoted string or encoded word, which is a display name unless a domain follows."""
+class _Word:
+    def __init__(self, start: int, end: int, text: str, plain: bool) -> None:
+        self.start: Final = start
+        self.end: Final = end
+        self.text: Final = text
+        self.plain: Final = plain
+        """False for a lone quoted string or encoded word, which is a display name unless a domain follows."""
 
 
 def read_list(text: str, offset: int = 0) -> tuple[list[ParsedAddresses], list[str]]:
@@ -69,7 +71,7 @@ def read_list(text: str, offset: int = 0) -> tuple[list[ParsedAddresses], list[s
         if angles:
             for place, content in angles:
                 _read_angle(content, place + offset, found, unreadable)
-        elif words and not _UNDISCLOSED.fullmatch(piece):
+        elif words and not _is_undisclosed(piece):
             addresses = [_read_word(word, offset) for word in words]
             if len(words) > 1 and not all("@" in word.text for word in words):
                 addresses = [None]  # `Joe Smith` is not an address; `Joe Smith joe@x` lacks brackets or quotes
@@ -102,6 +104,11 @@ def read_list(text: str, offset: int = 0) -> tuple[list[ParsedAddresses], list[s
         position = match.end()
     finish(len(text))
     return found, unreadable
+
+
+def _is_undisclosed(text: str) -> bool:
+    """True for the empty group `undisclosed-recipients:;`, in a form in which programs have made it an address."""
+    return "und" in text.lower() and re.fullmatch(_UNDISCLOSED, text) is not None  # most calls compile no pattern
 
 
 def _add(words: list[_Word], word: _Word) -> None:
@@ -142,7 +149,7 @@ def _read_angle(content: str, start: int, found: list[ParsedAddresses], unreadab
         skipped = len(content) - len(content.lstrip()) + route.end()
         content, start = content[skipped:], start + skipped
     text = content.strip()
-    if not text or _UNDISCLOSED.fullmatch(text):
+    if not text or _is_undisclosed(text):
         return
     address = mailbox(text)
     if address:

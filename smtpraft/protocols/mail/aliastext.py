@@ -5,13 +5,16 @@ A line that begins with white space continues the previous line, and one that be
 
 import re
 from collections.abc import Iterator
-from typing import Final
 
 from smtpraft.protocols.mail.addresslist import read_list
 
+TYPE_CHECKING = False  # `sendmail` loads this module, and does without `typing`
+if TYPE_CHECKING:
+    from typing import Final
+
 ENTRY: Final = re.compile(r'(?P<name>"[^"]*"(?:@[^\s:]+)?|[^\s:"]+)(?P<colon>\s*:)?(?P<targets>.*)', re.DOTALL)
-_PART: Final = re.compile(r'(?:[^",]|"(?:[^"\\]|\\.)*"?)+')
-_WORD: Final = re.compile(r'(?:[^"\s]|"(?:[^"\\]|\\.)*"?)+')
+_PART: Final = r'(?:[^",]|"(?:[^"\\]|\\.)*"?)+'  # this and the next are compiled only for an alias in use
+_WORD: Final = r'(?:[^"\s]|"(?:[^"\\]|\\.)*"?)+'
 _KINDS: Final = {"|": "a program", "/": "a file", ":": "a list in a file, or a command"}
 
 
@@ -30,8 +33,8 @@ def read_addresses(text: str) -> tuple[list[str], list[str]]:
 
 def _targets(text: str) -> Iterator[str]:
     """Split an entry's targets at commas and blanks. A command, or an address with a display name, stays whole."""
-    for part in filter(None, map(str.strip, _PART.findall(text))):
-        words = _WORD.findall(part)
+    for part in filter(None, map(str.strip, re.findall(_PART, text))):
+        words = re.findall(_WORD, part)
         if "<" in part or "(" in part or any(_kind(word) or word[0] in "#@" or word[-1] == "@" for word in words):
             yield part
         else:

@@ -11,7 +11,10 @@ This module imports only the standard library, because `sendmail` loads it on ev
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Final
+
+TYPE_CHECKING = False  # `sendmail` loads this module, and does without `typing`
+if TYPE_CHECKING:
+    from typing import Final
 
 SECTION_BYTES_MAX: Final = 1024 * 1024
 SECTION_LINES_MAX: Final = 10_000  # three times what 3000 recipients need, at one per line

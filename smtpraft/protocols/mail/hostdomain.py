@@ -5,16 +5,18 @@ Standard library only: every call of `sendmail` imports it.
 
 import re
 import socket
-from pathlib import Path
-from typing import Final
+
+TYPE_CHECKING = False  # `sendmail` loads this module, and does without `typing`
+if TYPE_CHECKING:
+    from typing import Final
 
 HOSTNAME_DEFAULT: Final = "localhost"  # the default of `smtp.hostname`, meaning that it is not set
 MAILNAME_FILE: Final = "/etc/mailname"  # Debian Policy §11.6: the mail name for all programs on the machine
 HOSTS_FILE: Final = "/etc/hosts"
 RESOLVER_S: Final = 1.0  # for commands; the resolver itself waits ten seconds for each name server that is silent
 
-_LABEL: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?"
-_DOMAIN: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})*")
+_LABEL: Final = r"(?!-)[\w-]++(?<!-)"
+_DOMAIN: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})*", re.ASCII)
 
 
 def host_domain(hostname: str = HOSTNAME_DEFAULT, *, dns: bool = True, wait_s: float | None = None) -> str:
@@ -52,7 +54,8 @@ def is_own_name(domain: str, hostname: str) -> bool:
 def _mail_name() -> str:
     """Return the name in /etc/mailname, or "" if there is none."""
     try:
-        words = Path(MAILNAME_FILE).read_text("utf-8", "replace").removeprefix("\ufeff").split()
+        with open(MAILNAME_FILE, encoding="utf-8", errors="replace") as file:
+            words = file.read().removeprefix("\ufeff").split()
     except OSError:
         return ""
     return words[0] if words and _DOMAIN.fullmatch(words[0]) else ""
@@ -74,8 +77,9 @@ def _name_within(name: str, wait_s: float | None) -> str:
 
 def _name_from_resolver(name: str) -> str:
     """Return the name that `hostname --fqdn` prints, or "" if there is none."""
+    host = name.encode() if name.isascii() else name  # for text, `socket` imports IDNA
     try:
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM, flags=socket.AI_CANONNAME)
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_CANONNAME)
     except OSError, UnicodeError:
         return ""
     return found[0][3] if found else ""

@@ -5,7 +5,10 @@ treating it as a line end would allow header injection through text that was onl
 """
 
 import re
-from typing import Final
+
+TYPE_CHECKING = False  # `sendmail` loads this module, and does without `typing`
+if TYPE_CHECKING:
+    from typing import Final
 
 _PIECE_BYTES: Final = 64 * 1024  # a substitution takes about 200 bytes of memory per match
 _NOT_CR: Final = re.compile(rb"[^\r]")

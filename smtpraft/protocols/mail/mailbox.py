@@ -9,7 +9,10 @@ import unicodedata
 from bisect import bisect
 from functools import lru_cache
 from itertools import groupby
-from typing import Final
+
+TYPE_CHECKING = False  # `sendmail` loads this module, and does without `typing`
+if TYPE_CHECKING:
+    from typing import Final
 
 DOMAIN_CHARS_MAX: Final = 255  # RFC 5321 §4.5.3.1.2
 LABEL_CHARS_MAX: Final = 63  # RFC 1035 §2.3.4
@@ -30,30 +33,32 @@ def or_beyond_ascii(ascii_class: str) -> str:
 
 TAG_DELIMITER: Final = "+"
 TAG_DELIMITERS_ALLOWED: Final = "+-_.=~"
-ATOM: Final = or_beyond_ascii("[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]") + "+"
-QUOTED_STRING: Final = '"(?:' + or_beyond_ascii(r"[ !#-\[\]-~]") + r'|\\[ -~])*"'
-LABEL_CHARACTER: Final = or_beyond_ascii("[A-Za-z0-9_-]")  # no host name has an underscore, but real domains do
 
-# Only a domain beyond ASCII needs these three patterns, so they are compiled on first use.
-_DOTS: Final = "[.\u3002\uff0e\uff61]"  # RFC 3490 §3.1: all of these separate labels
-_LABELS: Final = or_beyond_ascii("[a-z0-9_.-]") + "*"
-_JOINER: Final = "[\u200c\u200d]"
+# These classes are negated like those of `or_beyond_ascii`, and written out to spare `sendmail` its work.
+ATOM: Final = r'[^\x00-\x20"(),.:;<>@\[\\\]\x7f-\x9f]+'  # no control, space or special (RFC 5322 §3.2.3)
+QUOTED_STRING: Final = r'"(?:[^\x00-\x1f"\\\x7f-\x9f]|\\[ -~])*"'
+LABEL_CHARACTER: Final = r"[^\x00-,./:-@\[-^`{-\x9f]"
+"""A letter, a digit, `-`, `_`, or a character beyond ASCII. No host name has an underscore, but real domains do."""
 
 _DNS_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}+(?>\.[a-z0-9_-]{1,63}+)*+")
 _DIGITS: Final = "abcdefghijklmnopqrstuvwxyz0123456789"  # RFC 3492 §5
 _DOT_STRING: Final = re.compile(rf"{ATOM}(?:\.{ATOM})*")
-_QUOTED_STRING: Final = re.compile(QUOTED_STRING)
-_QUOTED_PAIR: Final = re.compile(r"\\(.)")
-_DOMAIN: Final = re.compile(or_beyond_ascii(r"[A-Za-z0-9._:\[\]-]") + "+")
-_QUOTABLE: Final = re.compile(or_beyond_ascii("[A-Za-z0-9!#$%&'*+/=?^_`{|}~. -]") + "+")
+_DOMAIN: Final = re.compile(rf"(?>{LABEL_CHARACTER}++|[.:\[\]])++")
 
 _AROUND: Final = (
     "<> \t\u00a0\u00ad\u200b\u200c\u200d\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\u2066\u2067\u2068\u2069\ufeff"
 )
 """Characters stripped around an address. The invisible ones come from copying it out of a web page or spreadsheet."""
-_WRAPPED: Final = re.compile(  # needs a dotted domain: `"a@b"` alone is a quoted local part
-    rf"""(?:mailto:)?(?P<quote>["']?)(?P<address>{_DOT_STRING.pattern}@{LABEL_CHARACTER}+\.{_DOMAIN.pattern})(?P=quote)""",
-    re.IGNORECASE,
+
+# No ordinary address needs these patterns, so they are compiled on first use.
+_DOTS: Final = "[.\u3002\uff0e\uff61]"  # RFC 3490 §3.1: all of these separate labels
+_LABELS: Final = rf"(?>{LABEL_CHARACTER}++|\.)*+"
+_JOINER: Final = "[\u200c\u200d]"
+_QUOTED_PAIR: Final = r"\\(.)"
+_QUOTABLE: Final = rf"(?>{ATOM}|[. ])++"
+_WRAPPED: Final = (  # needs a dotted domain: `"a@b"` alone is a quoted local part
+    r"""(?i)(?:mailto:)?(?P<quote>["']?)"""
+    rf"(?P<address>{_DOT_STRING.pattern}@{LABEL_CHARACTER}+\.{_DOMAIN.pattern})(?P=quote)"
 )
 
 
@@ -175,7 +180,7 @@ def split(address: str) -> tuple[str, str]:
 def unquoted(local_part: str) -> str:
     r"""Return a local part without its quoting: `"a\\"b"` becomes `a"b`."""
     if len(local_part) > 1 and local_part[0] == '"' and local_part[-1] == '"':
-        return "".join(_QUOTED_PAIR.split(local_part[1:-1]))
+        return "".join(re.split(_QUOTED_PAIR, local_part[1:-1]))
     return local_part
 
 
@@ -254,13 +259,13 @@ def repaired(address: str) -> str:
         ValueError: `address` is not recognisable as a single address.
     """
     text = address.strip(_AROUND)
-    if wrapped := _WRAPPED.fullmatch(text):
+    if (":" in text or text.startswith(("'", '"'))) and (wrapped := re.fullmatch(_WRAPPED, text)):
         text = wrapped["address"]
     local_part, domain = split(text)
-    if "@" in text and not _DOMAIN.fullmatch(domain) and not _QUOTED_STRING.fullmatch(text):
+    if "@" in text and not _DOMAIN.fullmatch(domain) and not re.fullmatch(QUOTED_STRING, text):
         raise ValueError(f"{address!a} has no domain after its @")
-    if not (_DOT_STRING.fullmatch(local_part) or _QUOTED_STRING.fullmatch(local_part)):
-        if not _QUOTABLE.fullmatch(local_part):
+    if not (_DOT_STRING.fullmatch(local_part) or re.fullmatch(QUOTED_STRING, local_part)):
+        if not re.fullmatch(_QUOTABLE, local_part):
             raise ValueError(f"{address!a} is not a valid mail address")
         local_part = f'"{local_part}"'
     return f"{local_part}@{domain.removesuffix('.')}" if domain else local_part

@@ -1,11 +1,13 @@
 """Reads a small file whole, explains why it cannot be read, and converts its text to UTF-8 with LF line ends."""
 
 import codecs
-import contextlib
 import os
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Final
+
+TYPE_CHECKING = False  # `sendmail` loads this module, and does without these two
+if TYPE_CHECKING:
+    from pathlib import Path
+    from typing import Final
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024  # a system's bundle of all certificate authorities has about 0.2 MiB
 _LINKS_MAX: Final = 40  # as in Linux
@@ -79,6 +81,8 @@ def directories_to(path: str) -> Iterator[Path]:
 
     certbot's files in `live/` are links into `archive/`, and either directory may be closed.
     """
+    from pathlib import Path
+
     current = Path(path).absolute()
     for _ in range(_LINKS_MAX):
         for parent in reversed(current.parents):
@@ -96,8 +100,10 @@ def as_utf8(data: bytes) -> bytes:
     Other bytes are kept, so the result need not be valid UTF-8.
     """
     if encoding := wide_encoding(data):
-        with contextlib.suppress(UnicodeError):
+        try:  # noqa: SIM105
             data = data.decode(encoding).encode()
+        except UnicodeError:
+            pass
     return data.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
 
 

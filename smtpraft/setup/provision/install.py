@@ -54,7 +54,7 @@ def install(folder: Path) -> Config:
         raise CommandError(
             Exit.UNAVAILABLE,
             f"systemd does not run here: copy the content of {folder} to {ETC}, and run `smtpraft serve --config "
-            f"{ETC / file.name}`",
+            f"{ETC}/{file.name}`",
         )
     unit = f"smtpraft@{file.stem}"
     problems = [*address_problems(config, _OTHER_MACHINE), *conflicts(files)]
@@ -62,7 +62,7 @@ def install(folder: Path) -> Config:
         problems += port_problems(config)
     if problems:
         raise CommandError(Exit.CONFIG, *problems, "nothing was changed")
-    enable(unit, ETC / file.name, files)
+    enable(unit, Path(ETC, file.name), files)
     return config
 
 
@@ -104,7 +104,7 @@ def _read_folder(folder: Path) -> tuple[Path, dict[Path, bytes]]:
     paths = [found[0], *(folder / name for name in SECRET_FILES), *sorted((folder / KEYS).rglob("*"))]
     paths += [path for path in (*folder.glob(_LOOSE_KEYS), folder / ALIASES_FILE) if path.is_file()]
     try:
-        return found[0], {ETC / path.relative_to(folder): path.read_bytes() for path in paths if not path.is_dir()}
+        return found[0], {Path(ETC, path.relative_to(folder)): path.read_bytes() for path in paths if not path.is_dir()}
     except OSError as error:
         raise CommandError(Exit.CONFIG, f"{error.filename}: {error.strerror}; copy the whole folder again") from None
 
@@ -152,7 +152,7 @@ def _copy(files: dict[Path, bytes]) -> None:
     for path in (*folders, *new):
         if path.match(_LOOSE_KEYS):
             share_with_unit(path)
-        elif not path.is_relative_to(ETC / KEYS) and path.name not in SECRET_FILES:
+        elif not path.is_relative_to(Path(ETC, KEYS)) and path.name not in SECRET_FILES:
             path.chmod(0o755 if path in folders else 0o644)
     share_key_folder()
 

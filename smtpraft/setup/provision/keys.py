@@ -61,7 +61,7 @@ def share_with_unit(path: Path) -> bool:
 
 def share_key_folder() -> None:
     """Let `KEY_GROUP` read /etc/smtpraft/keys, as the unit does before a start and before `systemctl reload`."""
-    if share_with_unit(ETC / KEYS):
-        for path in (ETC / KEYS).rglob("*"):
+    if share_with_unit(Path(ETC, KEYS)):
+        for path in Path(ETC, KEYS).rglob("*"):
             if not path.is_symlink():
                 share_with_unit(path)

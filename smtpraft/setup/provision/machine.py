@@ -113,7 +113,7 @@ class NewMachine:
             raise CommandError(Exit.USAGE, f"--set node.data_dir: a container uses {place}; mount your folder there")
         if not self.installs:
             return
-        if self.folder != ETC or "node.data_dir" in self.settings:
+        if self.folder != Path(ETC) or "node.data_dir" in self.settings:
             raise CommandError(Exit.USAGE, f"the systemd unit uses {ETC} and {STATE}: other folders need --no-install")
         if os.geteuid() != 0:
             advice = "run it as root, or add --no-install --folder DIR"
@@ -204,7 +204,7 @@ class NewMachine:
         return NodeFolder(new.node, new.file, text, config, files, is_kept=True)
 
     def _places(self, node: PlannedNode) -> dict[str, object]:
-        data_dir = _container_data_dir() or (STATE / node.id if self.folder == ETC else self.folder / "data")
+        data_dir = _container_data_dir() or (STATE / node.id if self.folder == Path(ETC) else self.folder / "data")
         secrets = {setting: str(self.folder / name) for name, setting in SECRET_FILES.items()}
         return {"node.id": node.id, "node.data_dir": str(data_dir), **secrets}
 
@@ -315,12 +315,12 @@ class NewMachine:
             return
         file = printable(shlex.quote(str(folder.file)))
         print(f"{folder.node.id} is set up. Start it, and keep it running:\n\n    smtpraft serve {file}\n")
-        if self.folder != ETC:
+        if self.folder != Path(ETC):
             print(f"Other commands find it with --config {file}\n")
 
     def print_commands(self, folder: NodeFolder, commands: Sequence[str]) -> None:
         """Print what is left to do on the first machine of a cluster."""
-        if self.folder != ETC:
+        if self.folder != Path(ETC):
             commands = [f"export SMTPRAFT_CONFIG={shlex.quote(str(folder.file))}", *commands]
         commands = [re.sub(r"^smtpraft(?= )", manager().program, text) for text in commands]
         timer = ["systemctl enable --now smtpraft-backup.timer    # a backup every night"] if self.installs else []

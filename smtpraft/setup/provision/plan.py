@@ -66,7 +66,7 @@ class ClusterPlan:
         assert "/" not in name, name
         assert self.key_files.get(name, content) == content, f"two different files are named {name}"
         self.key_files[name] = content
-        return str(ETC / KEYS / name)
+        return f"{ETC}/{KEYS}/{name}"
 
     def add_dkim_key(self, domain: str, selector: str, pem: bytes) -> None:
         """Sign the mail of `domain` with the private key `pem`."""

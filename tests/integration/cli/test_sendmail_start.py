@@ -8,28 +8,62 @@ from pathlib import Path
 
 import pytest
 
+import smtpraft
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import SubmissionConnection
 from smtpraft.client.exits import Exit
+from tests.rig.certificates import Authority, context
 from tests.rig.servers.smtp_server import OK, Sink
 
 NOT_NEEDED = {"argparse", "asyncio", "dataclasses", "json", "pkgutil", "smtpraft.cli.sendmail.dialogue", "ssl"}
+NOT_NEEDED |= {"annotationlib", "contextlib", "glob", "ipaddress", "pathlib", "typing"}
 NOT_NEEDED |= {"encodings.idna", "tomllib"}  # for an ASCII host name, on a machine without a node
+CALLS = {
+    "plain": ["-f", "a@example.org", "b@example.org"],
+    "cron": ["-FCronDaemon", "-i", "-B8BITMIME", "-oem", "root"],
+    "php": ["-t", "-i"],
+    "mail": ["-oi", "-f", "a@example.org", "-t"],
+}
+# -S, because the .pth files of a virtual environment import modules, which would hide them here.
+REPORTING = """\
+import sys
+sys.path.append({root!r})
+from smtpraft.cli import main
+from smtpraft.cli.sendmail import aliases
+from smtpraft.client import local_node
+from smtpraft.protocols.mail import hostdomain
+local_node.ETC = {etc!r}
+aliases.FILE = {etc!r} + "/system-aliases"
+hostdomain.MAILNAME_FILE = {etc!r} + "/mailname"
+assert main(sys.argv[1:]) == 0
+print(*sys.modules)
+"""
 
 
-async def test_an_ordinary_message_is_sent_without_the_modules_of_other_commands(tmp_path: Path) -> None:
-    script = (
-        "import sys; before = set(sys.modules); from smtpraft.cli import main; "
-        f"from smtpraft.client import local_node; local_node.ETC = local_node.Path({str(tmp_path)!r}); "
-        "assert main(sys.argv[1:]) == 0; print(*set(sys.modules) - before)"
-    )
+async def loaded_by(words: list[str], etc: Path) -> set[str]:
+    (etc / "system-aliases").write_text("postmaster: root\nroot: b@example.org\n")
+    (etc / "mailname").write_text("host.example.org\n")
+    script = REPORTING.format(root=str(Path(smtpraft.__file__).parents[1]), etc=str(etc))
+    line = [sys.executable, "-I", "-S", "-c", script, "sendmail", *words]
+    text = "To: Bob <b@example.org>\nSubject: s\n\ntext\n"
+    ended = await asyncio.to_thread(subprocess.run, line, input=text, capture_output=True, text=True, check=True)
+    return set(ended.stdout.split())
+
+
+@pytest.mark.parametrize("caller", CALLS)
+async def test_an_ordinary_message_is_sent_without_the_modules_of_other_commands(caller: str, tmp_path: Path) -> None:
     async with Sink() as sink:
-        line = [sys.executable, "-c", script, "sendmail", "--servers", f"127.0.0.1:{sink.port}", "-f", "a@example.org"]
-        ended = await asyncio.to_thread(
-            subprocess.run, [*line, "b@example.org"], input="Subject: s\n", capture_output=True, text=True, check=True
-        )
+        loaded = await loaded_by(["--servers", f"127.0.0.1:{sink.port}", *CALLS[caller]], tmp_path)
     assert len(sink.received) == 1
-    assert set(ended.stdout.split()) & NOT_NEEDED == set()
+    assert loaded & NOT_NEEDED == set()
+
+
+async def test_a_local_node_with_tls_adds_only_toml_and_ssl(tmp_path: Path) -> None:
+    async with Sink(tls=context(Authority().issue("mx1.example.org"))) as sink:
+        (tmp_path / "mx1.toml").write_text(f'[smtp]\nlisten = ["0.0.0.0:{sink.port}"]\nmax_recipients = 100\n')
+        loaded = await loaded_by(CALLS["cron"], tmp_path)
+    assert len(sink.received) == 1
+    assert loaded & NOT_NEEDED == {"ssl", "tomllib"}
 
 
 @pytest.mark.parametrize(("arguments", "is_frozen"), [("", True), ("sys.argv[1:]", False)], ids=["program", "caller"])

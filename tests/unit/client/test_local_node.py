@@ -113,6 +113,8 @@ def test_the_nodes_of_the_unit_are_found_with_what_the_unit_sets(machine: Path) 
         ("[::1]", "[::1]:8025"),
         ("[2001:db8::1]:99", "[2001:db8::1]:99"),
         ("0.0.0.0:8025", "127.0.0.1:8025"),
+        ("[::]:8025", "[::1]:8025"),
+        ("[0:0::0]", "[::1]:8025"),
     ],
 )
 def test_a_short_address_is_completed(typed: str, meant: str) -> None:

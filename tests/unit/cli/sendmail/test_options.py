@@ -90,7 +90,9 @@ def test_a_lone_dot_ends_a_message_by_default():
     assert not asked("-oi0 -OIgnoreDots=False x").ignore_dots
 
 
-@pytest.mark.parametrize("option", [option for option in OPTIONS if "ignored" in option.help], ids=str)
+@pytest.mark.parametrize(
+    "option", [option for option in OPTIONS if "ignored" in option.help], ids=lambda option: option.letters
+)
 def test_an_ignored_option_consumes_no_recipient(option):
     for letter in option.letters:
         line = f"-i -{letter} x a@x.example" if option.value and not option.attached else f"-i -{letter} a@x.example"

@@ -177,3 +177,19 @@ def test_a_class_with_what_is_beyond_ascii_equals_the_written_range(flags: int) 
     everything = "".join(map(chr, range(0x11000))) + "\U0010ffff"
     written = re.findall("[A-Za-z^\\]\u00a0-\U0010ffff-]", everything, flags)
     assert re.findall(or_beyond_ascii(r"[A-Za-z^\]-]"), everything, flags) == written
+
+
+@pytest.mark.parametrize(
+    ("pattern", "ascii_class", "text"),
+    [
+        (mailbox.ATOM, "[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]", "{}"),
+        (mailbox.LABEL_CHARACTER, "[A-Za-z0-9_-]", "{}"),
+        (mailbox.QUOTED_STRING, r"[ !#-\[\]-~]", '"{}"'),
+    ],
+    ids=["atext", "label", "qtextSMTP"],
+)
+def test_the_negated_classes_have_the_characters_of_the_grammar(pattern: str, ascii_class: str, text: str) -> None:
+    """RFC 5321 §4.1.2, RFC 6531 §3.3."""
+    characters = "".join(map(chr, range(0x200)))
+    matched = [each for each in characters if re.fullmatch(pattern, text.format(each))]
+    assert matched == re.findall(or_beyond_ascii(ascii_class), characters)
