@@ -68,9 +68,7 @@ def canonical_domain(domain: str) -> str:
     Address literals (RFC 5321 §4.1.3) are normalised too. A name that is too long or has no A-label form is only
     lower-cased: it must still match the `*` route, and the next server may refuse it.
     """
-    if len(domain) > DOMAIN_CHARS_MAX or (domain.isascii() and not domain.startswith("[")):
-        return domain.removesuffix(".").lower()
-    return _converted(domain)
+    return _converted(domain) if len(domain) <= DOMAIN_CHARS_MAX else domain.removesuffix(".").lower()
 
 
 def dns_name(domain: str) -> str:
@@ -83,6 +81,8 @@ def dns_name(domain: str) -> str:
 def _converted(domain: str) -> str:
     if domain.startswith("["):
         return _canonical_literal(domain)
+    if domain.isascii():
+        return domain.removesuffix(".").lower()
     return (_a_labels(domain) or re.sub(_DOTS, ".", domain).lower()).removesuffix(".")
 
 
