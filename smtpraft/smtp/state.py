@@ -3,7 +3,7 @@
 import asyncio
 import enum
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -18,6 +18,9 @@ from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import original_recipient
 from smtpraft.smtp.policy import IpAddress, Rights, address_literal
 from smtpraft.spool.types import NO_SUMMARY, HeaderSummary, MailReport
+
+if TYPE_CHECKING:
+    from smtpraft.policy.filters.interface import SenderResults
 
 BEHIND_WAIT_S: Final = (
     60.0  # beyond the commit deadline, on a node that is catching up: a closed session is a duplicate
@@ -222,7 +225,7 @@ class Transaction(msgspec.Struct, eq=False, dict=True):
     written_sender: str = ""
     """The reverse-path of MAIL. Filters and rules may change `mail_from`."""
     written_header: bytes = b""
-    """The header section before filters and rules, if `AuthorCheck` may need it."""
+    """The header section before filters and rules, if `AuthorCheck` may need it, or forged results were removed."""
 
     message_id: str = ""
     """The `Message-ID:` field, once the content is complete."""
@@ -240,7 +243,7 @@ class Transaction(msgspec.Struct, eq=False, dict=True):
     recipients_bytes: int = 0
     """An upper bound for the size of the recipients in the message's log entry."""
 
-    # Set from the results of the filter process.
+    # Set by the sender checks, and from the results of the filter process.
     trace: str = ""
     """The transaction id, if it was needed before the commit."""
     trace_fields: bytes = b""
@@ -260,6 +263,7 @@ class Transaction(msgspec.Struct, eq=False, dict=True):
     """The DMARC policy under which the message has failed, if it has."""
     spf: str = ""
     """The SPF result, once the message is complete, if the sender was checked."""
+    sender_checks: SenderResults | None = None
     sender_results: str = ""
     """The results of the sender checks, as in `spf=pass dkim=none dmarc=fail`."""
 

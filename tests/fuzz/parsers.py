@@ -40,7 +40,7 @@ from smtpraft.delivery.tls.failure import TlsFailed
 from smtpraft.policy.filters.interface import FilteredMail, FilterFailed
 from smtpraft.policy.filters.milter import protocol as milter
 from smtpraft.policy.filters.milter.draft import HeaderTooLarge, MessageDraft
-from smtpraft.policy.filters.senders import dmarc, forged
+from smtpraft.policy.filters.senders import checks, dmarc
 from smtpraft.policy.filters.senders.authors import author_domains
 from smtpraft.policy.logins import dovecot_link, saslprep, scram
 from smtpraft.policy.recipients import returnpath, srs
@@ -61,8 +61,10 @@ from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Found, Kind
 from smtpraft.protocols.mail import lineends, mailbox, mending, reports
 from smtpraft.protocols.mail.dead_address import means_dead
+from smtpraft.protocols.mail.header import section_of
 from smtpraft.protocols.mail.reply_text import REPLY_CHARS_MAX
 from smtpraft.protocols.tls.certificate import public_key
+from smtpraft.runtime.pace import finished
 from smtpraft.sending.compose import (
     ADDRESS_CHARS_MAX,
     FIELD_CHARS_MAX,
@@ -320,14 +322,12 @@ _SIGNATURE: Final = "DKIM-Signature: v=1; a=rsa-sha256; d=a; s=a; b=; bh=" + b64
 def _checked(message: bytes) -> None:
     """What the sender checks do with a message before they ask DNS."""
     mailbox._converted.cache_clear()
-    verifier.examine(message, 0)
-    author_domains(message)
-    forged.without_forged(message, "example.org")
+    finished(checks._read([message], "example.org"))
 
 
 def _dkim_key(record: str) -> None:
     verifier._key.cache_clear()
-    verifier.verify(verifier.PendingSignature("a", "a", b"rsa", False, b"", b""), [record])
+    verifier.verify(verifier.PendingSignature("a", "a", b"rsa", False, b"", bytes(32)), [record])
 
 
 class _OneRecord:
@@ -608,7 +608,7 @@ PARSERS: Final[dict[str, Parser]] = {
         _dns_answer,
     ),
     "dmarc-authors": Parser(
-        author_domains,
+        lambda message: finished(author_domains(section_of([message]), [message])),
         16_000,
         _each("From: …\r\n", "From: a@…\r\n", "From: " + "@(" * 49 + "…\r\n", "From: =?a?q?…?=\r\n", "…"),
         _each("a", "a.", " ", ". ", "@", "(", "<", "=?", "=40", "=?a?b?QA?= ", "ü", "\r\n ", "From:\r\n", "from\r\n"),

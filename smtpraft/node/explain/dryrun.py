@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.admin.tracing.explain import ExplainRequest
-from smtpraft.config import FilterKind, ListenerRole, SmtpSettings, configured_filters
+from smtpraft.config import SENDER_CHECKS_FILTER, ListenerRole, SmtpSettings, named_filters
 from smtpraft.delivery.smtp import tokens
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.mail.lineends import crlf
@@ -95,8 +95,8 @@ class DryRun:
         self._warnings: list[str] = []
         self._listener = f"{self.role.value}={self.address}".removeprefix("=")
         services = replace(services, submit=self._submit, record_refusal=self._note_refusal)
-        self._host = SessionHost(settings, services, [self._listener], LocalCounts())
-        self._host.configure(settings, keys, None, keeps_filters=True)  # it has none to keep
+        self._host = SessionHost(settings, services, [self._listener], LocalCounts(), runs_filters=False)
+        self._host.configure(settings, keys, None)
         self._host.use_member_domains(members)
 
     async def play(self, request: ExplainRequest, *, has_tls: bool) -> None:
@@ -141,7 +141,7 @@ class DryRun:
         if not self.envelope.has_recipients:
             return
         filters = set(filters_for(self._host.settings, client)) - self.envelope.skips
-        if FilterKind.SENDER_CHECKS.value in filters and self.envelope.rcpt_tos:
+        if SENDER_CHECKS_FILTER.use in filters and self.envelope.rcpt_tos:
             self.envelope.dmarc, self.envelope.spf = request.dmarc, request.spf
         text = request.message or (f"From: {self.envelope.mail_from}\n\n" if sender else "\n")
         self.message = await asyncio.to_thread(crlf, text.encode(errors="replace"))
@@ -172,8 +172,7 @@ class DryRun:
 
 def filters_for(settings: SmtpSettings, client: Client) -> list[str]:
     """Return the names of the filters that apply to a client."""
-    entries = (entry for _, entry in configured_filters(settings))
-    return [entry.use for entry in entries if entry.applies_to(not client.rights.relay, client.port)]
+    return [entry.use for entry in named_filters(settings) if entry.applies_to(not client.rights.relay, client.port)]
 
 
 def _without_brackets(address: str) -> str:

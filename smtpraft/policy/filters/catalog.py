@@ -42,21 +42,14 @@ class ConfiguredFilter:
         smtp = self._settings
         match self.kind:
             case FilterKind.BLOCKLISTS:
-                from smtpraft.policy.filters.senders import Blocklists
+                from smtpraft.policy.filters.senders.blocklists import Blocklists
 
                 return Blocklists(smtp.blocklists, self._nameservers, step_s=smtp.filter_timeout_s)
             case FilterKind.SENDER_DOMAIN:
-                from smtpraft.policy.filters.senders import SenderDomains
+                from smtpraft.policy.filters.senders.domains import SenderDomains
 
                 own_domains = (*smtp.local_domains, smtp.hostname)
                 return SenderDomains(own_domains, self._nameservers, step_s=smtp.filter_timeout_s)
-            case FilterKind.SENDER_CHECKS:
-                from smtpraft.policy.filters.senders import SenderChecks
-
-                ids = (smtp.authserv_id, *smtp.local_domains, smtp.hostname)
-                return SenderChecks(
-                    ids, self._nameservers, step_s=smtp.filter_timeout_s, waits_at_mail=smtp.greylist_s > 0
-                )
             case FilterKind.MILTER:
                 from smtpraft.policy.filters.milter import ClientNames, Milter
 

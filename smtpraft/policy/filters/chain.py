@@ -91,7 +91,6 @@ class SessionFilters:
         self._timeout: asyncio.Timeout | None = None
         self._reported_at = 0.0
         self._mail = FilteredMail("", "")
-        self._kept: bytes | None = None  # the content as it came, between the two halves of a `DataStep`
         self._events: list[FilterEvent] = []
         self._refusal = ""  # of the current command
         self._has_failed = self._is_discarded = False  # of the current transaction
@@ -102,10 +101,7 @@ class SessionFilters:
         self._has_failed = self._is_discarded = False
         self._held = ""
         self._begin_command()
-        self._mail = mail = FilteredMail(
-            step.id, step.sender, step.options, skips_sender_checks=step.skips_sender_checks
-        )
-        self._kept = None
+        self._mail = mail = FilteredMail(step.id, step.sender, step.options)
         if step.client != self._client:
             self.close()
             self._client = step.client
@@ -136,34 +132,25 @@ class SessionFilters:
         """Check the message. Also return its new beginning, to which `MailChange.kept_bytes` refers."""
         self._begin_command()
         mail = self._mail
-        if self._kept is None:
-            mail.recipients, mail.content = list(step.recipients), content
-        else:
-            content = self._kept
-        envelope = (mail.sender, step.recipients)
+        mail.recipients, mail.content, mail.sender_checks = list(step.recipients), content, step.sender_checks
+        if step.trace_field:
+            mail.prepend_trace(step.trace_field)
+        shown, envelope = mail.content, (mail.sender, step.recipients)
         for member in self._members:
-            is_due = member.configured.is_built_in or not (step.is_first_half or member.index in step.skipped)
-            if is_due and member.session and member.in_transaction and not self._is_decided():
+            if member.session and member.in_transaction and member.index not in step.skipped and not self._is_decided():
                 member.in_transaction = False
                 await self._check_message(member, member.session)
-        if step.is_first_half and not self._refusal:
-            self._kept = content
-            return self._result(step.session), b""
         mail = self._mail  # a failure replaces it
         change, head = None, b""
-        if not self._is_decided() and (mail.content is not content or (mail.sender, mail.recipients) != envelope):
+        if not self._is_decided() and (mail.content is not shown or (mail.sender, mail.recipients) != envelope):
             fields = take_trace_fields(mail)
             kept = kept_bytes(content, mail.content)
             head = mail.content[: len(mail.content) - kept]
             is_ascii = fields.isascii() and mail.content.isascii()
             options = {each: mail.added_options[each] for each in mail.recipients if each in mail.added_options}
             change = MailChange(mail.sender, mail.recipients, kept, is_ascii, fields, options)
-        self.drop_message()
+        mail.content = b""
         return self._result(step.session, change), head
-
-    def drop_message(self) -> None:
-        """Free the content."""
-        self._mail.content, self._kept = b"", None
 
     def close(self) -> None:
         """End the session for all filters."""
@@ -179,19 +166,8 @@ class SessionFilters:
         return self._is_discarded or self._refusal != ""
 
     def _result(self, session: int, change: MailChange | None = None) -> StepResult:
-        mail = self._mail
-        return StepResult(
-            session,
-            self._refusal,
-            self._events,
-            mail.spf_passed,
-            self._is_discarded,
-            self._held,
-            change,
-            mail.sender_results,
-            mail.failed_policy,
-            mail.is_listed,
-        )
+        is_listed = self._mail.is_listed
+        return StepResult(session, self._refusal, self._events, self._is_discarded, self._held, change, is_listed)
 
     async def _opened(self, member: _Member) -> FilterSession | None:
         """Return a filter's session, after `connect` and `hello` if it is new; None if it must not be given MAIL."""

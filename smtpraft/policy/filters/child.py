@@ -21,7 +21,6 @@ from smtpraft.policy.filters.frames import (
     SESSION,
     AtWork,
     DataStep,
-    DropMessage,
     EndSession,
     FilterSetup,
     FilterStep,
@@ -87,7 +86,6 @@ class _Open:
     def __init__(self, filters: SessionFilters) -> None:
         self.filters = filters
         self.parts: list[bytes] = []
-        self.mail_at_dot: MailStep | None = None
         self.task: asyncio.Task[None] | None = None
 
 
@@ -141,18 +139,13 @@ class _Service:
             self._tasks.start(self._probe(value.session), "filter-probe")
         elif isinstance(value, EndSession):
             self._end_session(value.session)
-        elif isinstance(value, DropMessage):
-            self._sessions[value.session].filters.drop_message()
         else:
             if isinstance(value, MailStep) and value.session not in self._sessions:
                 running = partial(self._running, value.session)
                 filters = SessionFilters(self._catalog, self._settings, value.client, running)
                 self._sessions[value.session] = _Open(filters)
             session = self._sessions[value.session]
-            if isinstance(value, MailStep) and value.is_at_dot:
-                session.mail_at_dot = value
-            else:
-                session.task = self._tasks.start(self._step(session, value), "filter-step")
+            session.task = self._tasks.start(self._step(session, value), "filter-step")
 
     def _set_up(self, setup: FilterSetup) -> None:
         logging.getLogger().setLevel(setup.log_level)
@@ -197,16 +190,10 @@ class _Service:
             self._parent.send(value_frame(result))
         finally:
             session.task = None
-        if session.mail_at_dot is not None:
-            self._end_session(step.session)
 
     async def _message(self, session: _Open, step: DataStep) -> StepResult:
         """Check a message, and send its new beginning."""
         content, session.parts = b"".join(session.parts), []
-        if session.mail_at_dot is not None:
-            result = await session.filters.mail(session.mail_at_dot)
-            if result.refusal:
-                return result
         result, head = await session.filters.message(step, content)
         for frame in part_frames(step.session, [head]):
             self._parent.send(frame)

@@ -7,9 +7,8 @@ the structs below, in MessagePack. The body of a `PART` frame is `session u64 | 
     FilterSetup     after RELEASE               Started         the filters are created
     MailStep        ─┐                          AtWork          a filter begins a step, or makes progress
     RcptStep         ├─ one at a time           PART…           the new beginning of a changed message
-    PART… DataStep  ─┘  for each session        StepResult      one for each step, but see `is_at_dot`
+    PART… DataStep  ─┘  for each session        StepResult      one for each step
     EndSession      also cancels its step       LogLine
-    DropMessage     after a first half
     ProbeStep       in a session of its own
 """
 
@@ -20,7 +19,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.config import SmtpSettings
-from smtpraft.policy.filters.interface import ClientFacts
+from smtpraft.policy.filters.interface import ClientFacts, SenderResults
 from smtpraft.runtime.frames import HEAD, frame
 
 SESSION: Final = struct.Struct(">Q")
@@ -57,9 +56,6 @@ class MailStep(_Value, frozen=True):
     options: list[str]
     skipped: list[int]
     """The filters that this transaction passes unchecked, as indexes of `config.configured_filters`."""
-    skips_sender_checks: bool = False
-    is_at_dot: bool = False
-    """True if the step has no result of its own. It runs with the `DataStep` that follows, which ends the session."""
 
 
 class RcptStep(_Value, frozen=True):
@@ -77,14 +73,9 @@ class DataStep(_Value, frozen=True):
     session: int
     recipients: list[str]
     skipped: list[int] = []
-    is_first_half: bool = False
-    """True to run only the built-in filters, and keep the message for a second `DataStep` without parts."""
-
-
-class DropMessage(_Value, frozen=True):
-    """Frees a message that gets no second `DataStep`."""
-
-    session: int
+    trace_field: bytes = b""
+    """The `Authentication-Results:` field of the sender checks. Filters see it at the top of the message."""
+    sender_checks: SenderResults | None = None
 
 
 class ProbeStep(_Value, frozen=True):
@@ -141,13 +132,10 @@ class StepResult(_Value, frozen=True):
     session: int
     refusal: str = ""
     events: list[FilterEvent] = []
-    spf_passed: bool = False
     is_discarded: bool = False
     held: str = ""
     """The reason for a quarantine, as the queue shows it."""
     change: MailChange | None = None
-    sender_results: str = ""
-    failed_policy: str = ""
     is_listed: bool = False
 
 
@@ -160,7 +148,7 @@ class LogLine(_Value, frozen=True):
 
 
 FilterStep = MailStep | RcptStep | DataStep
-FromParent = FilterSetup | FilterStep | DropMessage | ProbeStep | EndSession
+FromParent = FilterSetup | FilterStep | ProbeStep | EndSession
 
 decode_from_parent: Final = msgspec.msgpack.Decoder(FromParent).decode
 decode_from_child: Final = msgspec.msgpack.Decoder(Started | AtWork | StepResult | LogLine).decode

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.errors import SmtpRaftError
+from smtpraft.protocols.dkim.result import DkimResult
 
 
 class FilterFailed(SmtpRaftError):
@@ -54,6 +55,34 @@ class ClientFacts(msgspec.Struct, frozen=True, array_like=True):
         return 256 if "256" in name or "CHACHA20" in name else 128 if "128" in name else 0
 
 
+@dataclass(frozen=True, slots=True)
+class SenderResults:
+    """What handlers get as `session.sender_checks`. Domains are in lower case and A-labels, or empty if not valid."""
+
+    spf: str
+    """One of "pass", "fail", "softfail", "neutral", "none", "temperror" and "permerror"."""
+    spf_domain: str
+    """The domain of the envelope sender; for the null sender, the name in EHLO."""
+    dkim: tuple[DkimResult, ...]
+    """The results of the first signatures, from the top."""
+    dmarc: str
+    """One of "pass", "fail", "none", "temperror" and "permerror". The last means that `author_domain` is empty."""
+    dmarc_policy: str
+    """What the author's domain asks for if DMARC fails: "none", "quarantine" or "reject"; empty without a policy."""
+    author_domain: str
+    """The domain in `From:`. If that is unclear: the possible domain with the worst failure, or empty if none fails."""
+
+    @property
+    def failed_policy(self) -> str:
+        """The policy under which DMARC has failed; empty for every other result."""
+        return self.dmarc_policy if self.dmarc == "fail" else ""
+
+    @property
+    def summary(self) -> str:
+        """The results for the log and the history, as in `spf=pass dkim=fail,pass dmarc=pass`."""
+        return f"spf={self.spf} dkim={','.join([each.result for each in self.dkim]) or 'none'} dmarc={self.dmarc}"
+
+
 @dataclass(slots=True)
 class FilteredMail:
     """A mail transaction. All filters get the same object, so each sees the changes of those before it.
@@ -73,18 +102,10 @@ class FilteredMail:
     """The message without our `Received:` line. Empty before `message`."""
     trace_fields: list[bytes] = field(default_factory=list)
     """The fields that `prepend_trace` has added."""
-    sender_checks: object = None
+    sender_checks: SenderResults | None = None
     """The results of SPF, DKIM and DMARC. Handlers get them as `session.sender_checks`."""
-    spf_passed: bool = False
-    """If `mail` sets this, the sender is exempt from the greylist."""
     is_listed: bool = False
     """`mail` sets this if a block list names the client, so that the greylist leaves the refusal to that list."""
-    skips_sender_checks: bool = False
-    """True if a rule exempts the mail from SPF, DKIM and DMARC. Forged results are removed all the same."""
-    sender_results: str = ""
-    """`sender_checks` in one line, for the log."""
-    failed_policy: str = ""
-    """The DMARC policy under which the mail has failed, if it has."""
     added_options: dict[str, list[str]] = field(default_factory=dict)
     """The parameters, such as `NOTIFY=NEVER`, of recipients that filters have added. Replaced, never changed."""
 

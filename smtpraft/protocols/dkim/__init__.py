@@ -7,6 +7,7 @@ keys        loads and checks private keys
 record      judges a key's record in DNS
 signer      builds the `DKIM-Signature:` fields of a message
 verifier    checks those of a message that arrives
+result      its result for one signature
 
 `cryptography` is imported only when a key is used, so a node without keys does not need it.
 """

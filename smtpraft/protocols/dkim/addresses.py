@@ -134,7 +134,7 @@ def _is_address(word: str) -> bool:
     found = _ADDRESS.fullmatch(word) if len(word) <= ADDRESS_CHARS_MAX else None
     if found is None or "=?" in word or not found["local_part"].isprintable():
         return False
-    return not any("\ud800" <= character <= "\udfff" for character in word)  # not UTF-8
+    return word.isascii() or not any("\ud800" <= character <= "\udfff" for character in word)  # not UTF-8
 
 
 def _malformed() -> UnclearAuthor:

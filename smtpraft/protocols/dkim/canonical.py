@@ -3,7 +3,7 @@
 The SMTP session guarantees that CR and LF occur only as CRLF.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from smtpraft.protocols.mail.body import collapsed
@@ -27,6 +27,7 @@ def relaxed_text(blocks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the canonical form of a body whose blocks may be cut anywhere.
 
     White space is collapsed, and removed at line ends. Trailing empty lines are dropped. A non-empty body ends in CRLF.
+    The work before each piece is short, so a piece may be empty.
     """
     held = b""  # trailing white space and CR of the previous piece; their meaning depends on what follows
     line_ends = 0  # held back until more text follows
@@ -45,6 +46,8 @@ def relaxed_text(blocks: Iterable[bytes]) -> Iterator[bytes]:
             yield b"\r\n" * line_ends + lines
             line_ends = 0
             is_empty = False
+        else:
+            yield b""
         line_ends += (len(text) - len(lines)) // 2
     if not is_empty:
         yield b"\r\n"
@@ -55,26 +58,35 @@ def simple_field(field: bytes) -> bytes:
     return field
 
 
-def simple_text(body: bytes) -> tuple[bytes, bytes]:
-    """Return the "simple" form of a body, in pieces: it ends in exactly one CRLF, even if it is empty."""
-    return body.rstrip(b"\r\n"), b"\r\n"
+def simple_text(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Like `relaxed_text`, for the "simple" form: it ends in exactly one CRLF, even if the body is empty."""
+    held_bytes = 0  # of line ends, until more text follows
+    for piece in _pieces(blocks):
+        text = piece.rstrip(b"\r\n")
+        while text and held_bytes:
+            line_ends = _EMPTY_LINES[:held_bytes]
+            held_bytes -= len(line_ends)
+            yield line_ends
+        held_bytes += len(piece) - len(text)
+        yield text
+    yield b"\r\n"
 
 
-def signed_data(
-    fields: Sequence[bytes], names: Sequence[bytes], signature: bytes, form: Callable[[bytes], bytes] = relaxed_field
-) -> bytes:
-    """Return the data to sign (RFC 6376 §3.7, §5.4.2): the named fields, then `signature`, whose `b=` is empty.
+def signed_fields(by_name: Mapping[bytes, Sequence[bytes]], names: Iterable[bytes]) -> list[bytes]:
+    """Return the fields that `names` select (RFC 6376 §5.4.2). `by_name` has the header's fields, from the top.
 
     Repeated names select fields from the bottom up. A name with no field left contributes nothing.
     """
-    wanted = set(names)
-    found: dict[bytes, list[bytes]] = {name: [] for name in wanted}
+    left = dict(zip(by_name, map(reversed, by_name.values()), strict=True))
+    return [field for name in names if name in left and (field := next(left[name], b""))]
+
+
+def signed_data(fields: Iterable[bytes], names: Iterable[bytes], signature: bytes) -> bytes:
+    """Return the data to sign (RFC 6376 §3.7): the named fields, then `signature`, whose `b=` is empty."""
+    by_name: dict[bytes, list[bytes]] = {}
     for field in fields:
-        name = relaxed_name(field)
-        if name in wanted:
-            found[name].append(field)
-    taken = [found[name].pop() for name in names if found[name]]
-    return b"\r\n".join(map(form, [*taken, signature]))
+        by_name.setdefault(relaxed_name(field), []).append(field)
+    return b"\r\n".join(map(relaxed_field, [*signed_fields(by_name, names), signature]))
 
 
 def _pieces(blocks: Iterable[bytes]) -> Iterator[bytes]:

@@ -5,7 +5,7 @@ and `exp=`, whose text nobody reads, is not looked up.
 """
 
 import asyncio
-import ipaddress
+import socket
 from collections.abc import Iterable
 from typing import Final, NamedTuple, Protocol
 
@@ -13,15 +13,15 @@ from smtpraft.protocols.dns.resolver import Dns, Found, Kind
 from smtpraft.protocols.dns.spfrecord import (
     SpfDirective,
     SpfPermError,
-    SpfRecord,
     SpfRecordCache,
     SpfTempError,
     expand,
     is_spf,
     packed,
-    parse,
+    parsing,
 )
 from smtpraft.protocols.mail.mailbox import dns_name, split
+from smtpraft.runtime.pace import UNPACED, Pacer
 
 TIME_S: Final = 20.0  # this and the next three are from §4.6.4
 DNS_TERMS_MAX: Final = 10
@@ -30,6 +30,8 @@ HOSTS_MAX: Final = 10  # of an `mx` term, and of the client's PTR records
 RECORDS_CHARS_MAX: Final = 32 * 1024  # this and the next two are for all records of an evaluation together
 MACROS_MAX: Final = 64
 REVERSE_MACROS_MAX: Final = 8
+
+_IPV4_MAPPED: Final = bytes(10) + b"\xff\xff"  # RFC 4291 §2.5.5.2
 
 
 class AllDns(Dns, Protocol):
@@ -52,7 +54,16 @@ def checked_domain(sender: str, helo: str) -> str:
     return dns_name(split(sender)[1] if sender else helo)
 
 
-async def evaluate(
+async def evaluate(dns: AllDns, address: str, sender: str, helo: str = "", *, record: str | None = None) -> SpfVerdict:
+    """Return whether the client at `address` may send for `sender`. `record`, if given, replaces the domain's own."""
+    try:
+        async with asyncio.timeout(TIME_S):
+            return await evaluate_untimed(dns, address, sender, helo, record=record)
+    except TimeoutError:
+        return SpfVerdict("temperror", f"the lookups took more than {TIME_S:g} s")
+
+
+async def evaluate_untimed(
     dns: AllDns,
     address: str,
     sender: str,
@@ -60,17 +71,15 @@ async def evaluate(
     *,
     record: str | None = None,
     cache: SpfRecordCache | None = None,
+    pace: Pacer = UNPACED,
 ) -> SpfVerdict:
-    """Return whether the client at `address` may send for `sender`. `record`, if given, replaces the domain's own."""
+    """Like `evaluate`, for a caller that limits the time. Reading each answer and each term is a step of `pace`."""
     domain = checked_domain(sender, helo)
     if not domain or not address:
         return SpfVerdict("none")
-    evaluation = _Evaluation(dns, address, split(sender)[0] or "postmaster", domain, helo, cache)
+    evaluation = _Evaluation(dns, address, (sender, domain, helo), cache or SpfRecordCache(), pace)
     try:
-        async with asyncio.timeout(TIME_S):
-            return SpfVerdict(await evaluation.check_host(domain, record))
-    except TimeoutError:
-        return SpfVerdict("temperror", f"the lookups took more than {TIME_S:g} s")
+        return SpfVerdict(await evaluation.check_host(domain, record))
     except SpfTempError as error:
         return SpfVerdict("temperror", str(error))
     except SpfPermError as error:
@@ -81,25 +90,17 @@ class _Evaluation:
     """One client and sender, and what they have used of the limits. Methods raise SpfTempError and SpfPermError."""
 
     def __init__(
-        self, dns: AllDns, address: str, local_part: str, domain: str, helo: str, cache: SpfRecordCache | None
+        self, dns: AllDns, address: str, names: tuple[str, str, str], cache: SpfRecordCache, pace: Pacer
     ) -> None:
-        client = ipaddress.ip_address(address.partition("%")[0])
-        if isinstance(client, ipaddress.IPv6Address):
-            client = client.ipv4_mapped or client
+        """`names` are the sender, the domain that is checked, and the name in EHLO."""
         self._dns = dns
+        self._names = names
         self._cache = cache
-        self._client = client
-        self._is_ipv6 = client.version == 6
-        self._number = int(client)
-        self._width_bits = client.max_prefixlen
-        self._macros = {
-            "s": f"{local_part}@{domain}",
-            "l": local_part,
-            "o": domain,
-            "h": helo,
-            "i": ".".join(client.packed.hex()) if self._is_ipv6 else str(client),
-            "v": "ip6" if self._is_ipv6 else "in-addr",
-        }
+        self._pace = pace
+        self._client = client = packed(address.partition("%")[0]).removeprefix(_IPV4_MAPPED)
+        self._width_bits = 8 * len(client)
+        self._is_ipv6 = self._width_bits == 128
+        self._number = int.from_bytes(client)
         self._dns_terms = self._void_terms = 0
         self._texts = ""
         self._client_names: list[str] | None = None
@@ -113,7 +114,11 @@ class _Evaluation:
             if len(texts) > 1:
                 raise SpfPermError(f"{domain} has more than one SPF record")
             [text] = texts
-        record = self._parse(text)
+        await self._pace.step()
+        self._count(text)
+        if (record := self._cache.get(text)) is None:
+            record = await self._pace.run(parsing(text))
+            self._cache.put(text, record)
         for directive in record.directives:
             if directive.network:  # most terms; they need no coroutine
                 matches = self._is_in(directive.network, self._prefix_bits(directive))
@@ -125,7 +130,7 @@ class _Evaluation:
             return await self._follow("redirect=", await self._target(record.redirect, domain))
         return "neutral"
 
-    def _parse(self, text: str) -> SpfRecord:
+    def _count(self, text: str) -> None:
         self._texts += text.lower()
         if (
             len(self._texts) > RECORDS_CHARS_MAX
@@ -133,7 +138,6 @@ class _Evaluation:
             or self._texts.count("%{p") > REVERSE_MACROS_MAX
         ):
             raise SpfPermError("the records are too long, or have too many macros")
-        return parse(text) if self._cache is None else self._cache.parse(text)
 
     async def _follow(self, term: str, domain: str) -> str:
         result = await self.check_host(domain)
@@ -174,8 +178,8 @@ class _Evaluation:
         """Return the client's names that lead back to its address. Here a failed lookup is no error (§5.5)."""
         if self._client_names is None:
             self._client_names = []
-            for name in (await self._dns.pointers(str(self._client))).records[:HOSTS_MAX]:
-                if self._client.packed in map(packed, (await self._addresses(name)).records):
+            for name in (await self._dns.pointers(self._address())).records[:HOSTS_MAX]:
+                if self._client in map(packed, (await self._addresses(name)).records):
                     self._client_names.append(name.lower())
         return self._client_names
 
@@ -198,14 +202,36 @@ class _Evaluation:
         self._dns_terms += 1
         if self._dns_terms > DNS_TERMS_MAX:
             raise SpfPermError(f"more than {DNS_TERMS_MAX} terms need a DNS lookup")
-        values = self._macros | {"d": domain}
+        if not target:
+            return domain
+        return expand(target, await self._macros(target, domain) if "%" in target else {}).lower()
+
+    async def _macros(self, target: str, domain: str) -> dict[str, str]:
+        """Return the text of each macro's letter (§7.2), for a `target` in the record of `domain`."""
+        sender, checked, helo = self._names
+        local_part = split(sender)[0] or "postmaster"
+        values = {
+            "s": f"{local_part}@{checked}",
+            "l": local_part,
+            "o": checked,
+            "d": domain,
+            "h": helo,
+            "i": ".".join(self._client.hex()) if self._is_ipv6 else self._address(),
+            "v": "ip6" if self._is_ipv6 else "in-addr",
+        }
         if "%{p" in target.lower():
             names = await self._validated_names()
             values["p"] = max(names, key=lambda each: (each == domain, _is_within(each, domain)), default="unknown")
-        return expand(target, values).lower() if target else domain
+        await self._pace.step()
+        return values
+
+    def _address(self) -> str:
+        return socket.inet_ntop(socket.AF_INET6 if self._is_ipv6 else socket.AF_INET, self._client)
 
     async def _addresses(self, host: str) -> Found[str]:
-        return await self._dns.addresses(host, ipv6=self._is_ipv6)
+        found = await self._dns.addresses(host, ipv6=self._is_ipv6)
+        await self._pace.step()
+        return found
 
     def _term_answer[Record](self, found: Found[Record]) -> tuple[Record, ...]:
         """Like `_answer`, for a term's own lookup. Only that can be void: an MX host may lack the client's family."""

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from smtpraft.runtime.cache import ByteCache
+from smtpraft.runtime.pace import Steps, finished
 
 VERSION: Final = "v=spf1"
 NAME_CHARS_MAX: Final = 253  # §7.3
@@ -67,15 +68,15 @@ class SpfRecordCache:
     def __init__(self) -> None:
         self._records: ByteCache[str, SpfRecord] = ByteCache(CACHE_BYTES_MAX)
 
-    def parse(self, text: str) -> SpfRecord:
-        """Like the function `parse`. The caller must not change the record."""
-        record = self._records.get(text)
-        if record is None:
-            record = parse(text)
-            size_bytes = _ENTRY_BYTES + 2 * sys.getsizeof(text) + _DIRECTIVE_BYTES * len(record.directives)
-            if size_bytes <= CACHED_RECORD_BYTES_MAX:
-                self._records.put(text, record, size_bytes)
-        return record
+    def get(self, text: str) -> SpfRecord | None:
+        """Return the record with this text, if it is cached. The caller must not change it."""
+        return self._records.get(text)
+
+    def put(self, text: str, record: SpfRecord) -> None:
+        """Cache the result of parsing `text`, unless it is too large."""
+        size_bytes = _ENTRY_BYTES + 2 * sys.getsizeof(text) + _DIRECTIVE_BYTES * len(record.directives)
+        if size_bytes <= CACHED_RECORD_BYTES_MAX:
+            self._records.put(text, record, size_bytes)
 
 
 def is_spf(text: str) -> bool:
@@ -89,9 +90,15 @@ def parse(text: str) -> SpfRecord:
     Raises:
         SpfPermError: a term is invalid. The message quotes it.
     """
+    return finished(parsing(text))
+
+
+def parsing(text: str) -> Steps[SpfRecord]:
+    """Like `parse`, with a step for each term."""
     directives = []
     modifiers: dict[str, str] = {}
     for term in filter(None, text.split(" ")[1:]):
+        yield
         try:
             if not _PRINTABLE.fullmatch(term):
                 raise ValueError("has a character that is not printable ASCII")

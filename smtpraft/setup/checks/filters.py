@@ -13,7 +13,7 @@ from email.utils import formatdate
 from typing import Final
 
 from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, warning
-from smtpraft.config import Config, FilterKind, configured_filters
+from smtpraft.config import Config, FilterKind, named_filters
 from smtpraft.policy.filters.catalog import ConfiguredFilter, catalog_of
 from smtpraft.policy.filters.interface import ClientFacts, Decision, FilteredMail, FilterFailed, FilterSession, Ruling
 from smtpraft.policy.filters.probe import probe_filters
@@ -29,7 +29,7 @@ _MESSAGE: Final = (
 
 def filter_findings(config: Config) -> list[CheckFinding]:
     """Check all filters. This call blocks, and runs the handlers' code."""
-    filters = configured_filters(config.smtp)
+    filters = named_filters(config.smtp)
     if not filters:
         return []
     problems, warnings = probe_filters(config)
@@ -37,7 +37,7 @@ def filter_findings(config: Config) -> list[CheckFinding]:
     if not problems:
         with contextlib.redirect_stdout(sys.stderr):  # a handler's output must not mix with the command's
             found += _try_in_thread(config)
-    return [*found, *map(warning, warnings)] or [ok(f"working: {', '.join(entry.use for _, entry in filters)}")]
+    return [*found, *map(warning, warnings)] or [ok(f"working: {', '.join(entry.use for entry in filters)}")]
 
 
 def _try_in_thread(config: Config) -> list[CheckFinding]:

@@ -47,11 +47,6 @@ class FilterHealth:
         """The reason for each filter that failed the last probe."""
         self._runs: dict[str, _Run] = {}
 
-    @property
-    def is_sound(self) -> bool:
-        """True if no filter has failed the last probe, or has begun a run."""
-        return not self.probed and not self._runs
-
     def record_probe(self, failures: Mapping[str, str]) -> None:
         """Take the result of a probe, and log what has changed."""
         for name in failures.keys() - self.probed.keys():

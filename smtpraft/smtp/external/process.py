@@ -12,8 +12,8 @@ Instances, restarts and memory:
 - The node, or each worker, has its own process, with its own instance of each handler. The systemd unit hides `/home`.
 - A reload is refused if a handler does not load. A new process starts while the old one finishes its sessions, so two
   instances of a handler can run at once.
-- A change of the document starts a new process only if it changes `milters`, `handlers`, `sender_checks` or
-  `sender_domain_check`, adds the first block list, or removes the last.
+- A change of the document starts a new process only if it changes `milters`, `handlers` or `sender_domain_check`,
+  adds the first block list, or removes the last.
 - Until the node replies, a message counts towards `smtp.max_inflight_bytes`. So does anything that filters add to it.
   The filter process holds its own copy of the message, and a second copy if a filter changes it.
 """
@@ -214,12 +214,6 @@ class FilterProcess:
         """True if there is a process, or one is being started."""
         return bool(self._tasks.running)
 
-    @property
-    def is_working(self) -> bool:
-        """True if the process takes steps now, and no filter has failed its last probe or its last message."""
-        link = self._link
-        return link is not None and link.ready.done() and not link.lost and self._health.is_sound
-
     def start(self) -> FilterLink:
         """Start the process unless it runs. Return its link, which takes steps once it is `ready`."""
         last = self._link
@@ -259,12 +253,9 @@ class FilterProcess:
         link.sessions.add(session)
         return link, session
 
-    def close_session(self, link: FilterLink, session: int, *, is_known: bool = True) -> None:
-        """End a session. Without `is_known`, the process has no such session, and is not woken."""
-        if is_known:
-            link.end_session(session)
-        else:
-            link.sessions.discard(session)
+    def close_session(self, link: FilterLink, session: int) -> None:
+        """End a session."""
+        link.end_session(session)
         self._stop_if_unused()
 
     def retire(self) -> None:
@@ -363,7 +354,7 @@ class FilterProcess:
 
 def _for_filters(smtp: SmtpSettings) -> SmtpSettings:
     """Return the settings that the filter process gets."""
-    names = ("hostname", "local_domains", "authserv_id", "max_message_bytes", "greylist_s", "filter_timeout_s")
+    names = ("hostname", "local_domains", "max_message_bytes", "filter_timeout_s")
     return SmtpSettings(**{name: getattr(smtp, name) for name in (*names, *(kind.value for kind in FilterKind))})
 
 

@@ -1,4 +1,4 @@
-"""Sender checks and block lists behind a real SMTP server, in a real filter process, with a real name server."""
+"""Sender checks and block lists behind a real SMTP server, with a real name server."""
 
 import contextlib
 import re
@@ -9,8 +9,6 @@ from typing import Any
 import pytest
 
 from smtpraft.config import Config, FilterSettings, SmtpSettings
-from smtpraft.policy.filters.catalog import catalog_of
-from smtpraft.policy.filters.interface import ClientFacts, FilteredMail
 from smtpraft.protocols.mail import header
 from smtpraft.settings.validation import find_problems
 from tests.integration.smtp.sockets.server import Client, ServerRig
@@ -96,19 +94,6 @@ async def test_mail_from_a_relay_network_is_not_checked() -> None:
         assert (await send(client, message_of())).startswith(b"250 ")
     assert server.accepted[0][1].startswith(b"Received:")
     assert zone.asked == []
-
-
-@pytest.mark.parametrize("greylist_s", [0, 60])
-async def test_mail_waits_for_spf_only_with_a_greylist(greylist_s: int) -> None:
-    async with serving(Zone({"shop.example": {"TXT": ["v=spf1 +all"]}})) as server:
-        [entry] = catalog_of(SmtpSettings(sender_checks=True, greylist_s=greylist_s), [server])
-        checks, mail = (
-            entry.instance().open(ClientFacts("192.0.2.1"), lambda: None),
-            FilteredMail("id", "a@shop.example"),
-        )
-        await checks.mail(mail)
-        checks.close()
-    assert mail.spf_passed is bool(greylist_s)
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,8 @@
 
 import pytest
 
-from smtpraft.policy.filters.senders.results import SenderResults, results_field
+from smtpraft.policy.filters.interface import SenderResults
+from smtpraft.policy.filters.senders.results import results_field
 from smtpraft.protocols.dkim.unproven import FIELDS_MAX, OURS_BYTES_MAX
 from smtpraft.settings.signing import signer_of
 from tests.rig.dkim import made

@@ -5,14 +5,10 @@ domains     refuses senders whose domain cannot receive mail
 checks      runs SPF, DKIM and DMARC for a message; it never refuses
 authors     finds the domains that a reader could take for the author's
 dmarc       finds the policy of the author's domain, and checks alignment
-results     the verdicts, and the `Authentication-Results:` field that reports them
+results     the `Authentication-Results:` field
 forged      removes incoming fields that claim to be ours
+section     searches a header of any size
 lookups     DNS lookups with a deadline
+
+`blocklists` and `domains` run in the filter process, and `checks` in the session's.
 """
-
-from smtpraft.policy.filters.senders.blocklists import Blocklists
-from smtpraft.policy.filters.senders.checks import SenderChecks
-from smtpraft.policy.filters.senders.domains import SenderDomains
-from smtpraft.policy.filters.senders.results import SenderResults
-
-__all__ = ["Blocklists", "SenderChecks", "SenderDomains", "SenderResults"]

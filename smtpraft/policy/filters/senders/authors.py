@@ -9,21 +9,21 @@ refuses, every `@` counts, also in a comment, a quoted string or an encoded word
 """
 
 import binascii
-import contextlib
 import re
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from smtpraft.policy.filters.senders.section import field_pattern, section_pieces
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
-from smtpraft.protocols.mail.header import VALUE, section_of, tokens
+from smtpraft.protocols.mail.header import tokens
 from smtpraft.protocols.mail.mailbox import dns_name, or_beyond_ascii, split
+from smtpraft.runtime.pace import Steps
 
 DOMAINS_MAX: Final = 10  # also the limit for `From:` fields
-FIELDS_BYTES_MAX: Final = 16 * 1024
+FIELDS_BYTES_MAX: Final = 16 * 1024  # below `section.PIECE_BYTES`, so a field that is cut is over the limit
 SPECIALS_MAX: Final = 100  # `@`, parentheses and backslashes: the comments after each `@` are read anew
 
-_FROM: Final = re.compile(rb"\n(?>\xef\xbb\xbf)*+from[\x00-\x20]*+:(%b)" % VALUE, re.IGNORECASE)
+_FROM: Final = field_pattern(b"from")
 _ENCODED_WORD: Final = re.compile(rb"=\?[^?]*+\?([bq])\?([^?]*+)\?=(?:\s++(?==\?))?", re.IGNORECASE)
 _ENDS_IN_ADDRESS: Final = re.compile(rb"[^<]*+<[^<>@\s]++@([^<>@\s]++)>\s*+")
 _LABEL: Final = or_beyond_ascii("[A-Za-z0-9_-]") + "++"
@@ -43,23 +43,42 @@ class AuthorDomains(NamedTuple):
     is_over_limit: bool = False
 
 
-def author_domains(content: bytes) -> AuthorDomains:
-    """Return the domains in the `From:` fields of a message."""
-    with contextlib.suppress(UnclearAuthor):
-        domains = tuple(dict.fromkeys(dns_name(split(each)[1]) for each in authors_of(section_of([content]))))
-        if all(domains):
-            return AuthorDomains(domains, is_clear=len(domains) == 1)
-    header = b"\n" + section_of([content], len(content))  # beyond our limits too: the next program may have others
-    values = [field[1].replace(b"\r\n", b"") for field in islice(_FROM.finditer(header), DOMAINS_MAX + 1)]
+def author_domains(section: bytes, blocks: Iterable[bytes]) -> Steps[AuthorDomains]:
+    """Return the domains in the `From:` fields of the message `blocks`. `section` is its `header.section_of`."""
+    try:
+        authors = authors_of(section)
+    except UnclearAuthor:
+        authors = ()
+    domains: dict[str, None] = {}
+    for each in authors:
+        yield
+        domains[dns_name(split(each)[1])] = None
+    if domains and all(domains):
+        return AuthorDomains(tuple(domains), len(domains) == 1)
+    values: list[bytes] = []
+    size_bytes = 0
+    for piece in section_pieces(blocks):
+        yield
+        for field in _FROM.finditer(piece):
+            values.append(field["value"].replace(b"\r\n", b""))
+            size_bytes += len(field[0])
+            if not field["colon"] or len(values) > DOMAINS_MAX or size_bytes > FIELDS_BYTES_MAX:
+                return AuthorDomains(is_over_limit=True)
+    return (yield from _possible_domains(values))
+
+
+def _possible_domains(values: list[bytes]) -> Steps[AuthorDomains]:
+    """Return all that looks like a domain in the values of the `From:` fields."""
     written = b",".join(values)
-    if len(values) > DOMAINS_MAX or len(written) > FIELDS_BYTES_MAX:
-        return AuthorDomains(is_over_limit=True)
     found: dict[str, None] = {}
     for reading in dict.fromkeys((written, _ENCODED_WORD.sub(_decoded, written))):
         text = reading.decode("utf-8", "replace").replace("\uff20", "@")
         if sum(map(text.count, "@()\\")) > SPECIALS_MAX:
             return AuthorDomains(is_over_limit=True)
-        found |= dict.fromkeys(domain for name in dict.fromkeys(_names(text)) if "." in (domain := _domain(name)))
+        for name in _names(text):
+            yield
+            if "." in (domain := _domain(name)):
+                found[domain] = None
     if len(found) > DOMAINS_MAX:
         return AuthorDomains(is_over_limit=True)
     address = _ENDS_IN_ADDRESS.fullmatch(written) if len(values) == 1 else None
@@ -68,7 +87,10 @@ def author_domains(content: bytes) -> AuthorDomains:
 
 
 def _names(text: str) -> Iterator[str]:
-    """Yield what follows each `@`: as written, and without the comments and blanks that RFC 5322 §4.4 allows."""
+    """Yield what follows each `@`: as written, and without the comments and blanks that RFC 5322 §4.4 allows.
+
+    The latter is "" if it is no name.
+    """
     for at in re.finditer("@", text):
         if name := _NAME.match(text, at.end()):
             yield name[0]
@@ -77,8 +99,8 @@ def _names(text: str) -> Iterator[str]:
             if word == "@":
                 break
             words.append(word)
-        if name := _SPACED_NAME.match("".join(words).translate(_UNSEEN)):
-            yield ".".join(name[1].replace(".", " ").split())
+        name = _SPACED_NAME.match("".join(words).translate(_UNSEEN))
+        yield ".".join(name[1].replace(".", " ").split()) if name else ""
 
 
 def _domain(name: str) -> str:

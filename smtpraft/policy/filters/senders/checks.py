@@ -1,10 +1,11 @@
 """Checks SPF, DKIM and DMARC of a message, and reports them in one `Authentication-Results:` field.
 
-    MAIL ── SPF, while the message arrives ──────────┐
-                       final dot ──┬── DKIM keys ────┼── alignment ──▶ remove forged fields, add ours
-                                   └── DMARC policy ─┘
+    final dot ── read the message, remove forged fields ──┬── SPF ──────────┬── alignment ──▶ our field
+                                                          ├── DKIM keys ────┤
+                                                          └── DMARC policy ─┘
 
-If the node asks only at the final dot (see `smtp/external/stage.py`), SPF begins there, beside the other lookups.
+All of it runs on the event loop, in steps of a `Pacer`. A stranger chooses the message and the DNS records, so no step
+may take more than a few milliseconds for any input: `tests/fuzz/senders.py` searches for one that does.
 
 It never refuses: RFC 9989 §7.4 forbids that for `p=reject` alone. What DNS leaves open is `temperror`. Alignment has a
 share of the time to itself, or a forger's slow name server could use it all up and turn `fail` into `temperror`.
@@ -22,134 +23,125 @@ Results in corner cases:
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
-from smtpraft.policy.filters.interface import PASSED, ClientFacts, Decision, FilteredMail, FilterSession, MailFilter
+from smtpraft.policy.filters.interface import SenderResults
 from smtpraft.policy.filters.senders.authors import AuthorDomains, author_domains
 from smtpraft.policy.filters.senders.dmarc import AuthorPolicy, Identifier, dmarc_result, find_policy
 from smtpraft.policy.filters.senders.forged import without_forged
 from smtpraft.policy.filters.senders.lookups import PENDING_MAX, TimedLookups, dns_wait_s
-from smtpraft.policy.filters.senders.results import SenderResults, results_field
-from smtpraft.protocols.dkim.verifier import DkimResult, PendingSignature, examine, verify
+from smtpraft.policy.filters.senders.results import results_field
+from smtpraft.protocols.dkim.result import DkimResult
+from smtpraft.protocols.dkim.verifier import PendingSignature, examine, verify
 from smtpraft.protocols.dns import spf
-from smtpraft.protocols.dns.resolver import Found, Kind, Resolver
+from smtpraft.protocols.dns.resolver import Kind, Resolver
 from smtpraft.protocols.dns.spfrecord import SpfRecordCache
+from smtpraft.protocols.mail.header import section_of
 from smtpraft.protocols.mail.hostdomain import HOSTNAME_DEFAULT
 from smtpraft.protocols.mail.mailbox import dns_name
+from smtpraft.runtime.pace import Pacer, Steps
 
 WAIT_S: Final = 10.0  # for DNS after the final dot; with a greylist, also for SPF at MAIL
 ALIGNMENT_SHARE: Final = 0.25
-ON_LOOP_BYTES_MAX: Final = 256 * 1024  # a larger message is read in a thread
 
 
-class SenderChecks(MailFilter):
-    """The filter of `smtp.sender_checks`."""
+class SenderFacts(NamedTuple):
+    """Who sends a message."""
 
-    def __init__(
-        self, ids: Iterable[str], nameservers: Sequence[str], *, step_s: float, waits_at_mail: bool = False
-    ) -> None:
-        """The first of `ids` that is a DNS name is the id in our field. `step_s` is the time limit of a filter's step.
+    address: str
+    """The client's IP address; empty if it has none."""
+    helo: str
+    sender: str
 
-        With `waits_at_mail`, MAIL waits for SPF and sets `FilteredMail.spf_passed`, for the greylist.
-        """
+
+class SenderDns(NamedTuple):
+    """The resolver of the sender checks, and the SPF records that they have parsed."""
+
+    resolver: Resolver
+    spf_records: SpfRecordCache
+
+    @classmethod
+    def asking(cls, nameservers: Sequence[str]) -> SenderDns:
+        """Return empty caches. They are not those of delivery, because strangers choose what fills them."""
+        return cls(Resolver(nameservers, pending_max=PENDING_MAX), SpfRecordCache())
+
+
+class SenderChecks:
+    """The checks of `smtp.sender_checks`. A call that ends or is cancelled leaves only its DNS queries running."""
+
+    def __init__(self, ids: Iterable[str], dns: SenderDns, *, step_s: float) -> None:
+        """The first of `ids` that is a DNS name is the id in our field. `step_s` is the time limit of a filter."""
         self.authserv_id = next(filter(None, map(dns_name, ids)), HOSTNAME_DEFAULT)
-        self.resolver = Resolver(nameservers, pending_max=PENDING_MAX)
-        self.spf_records = SpfRecordCache()
-        self.wait_s = dns_wait_s(step_s, WAIT_S)
-        self.waits_at_mail = waits_at_mail
+        self._resolver, self._spf_records = dns
+        self._wait_s = dns_wait_s(step_s, WAIT_S)
 
-    def open(self, client: ClientFacts, progress: Callable[[], None]) -> FilterSession:
-        """Return the state for a new session."""
-        return _Session(self, client)
+    async def passes_spf(self, facts: SenderFacts, pace: Pacer) -> bool:
+        """True if SPF passes within the time for DNS."""
+        task = self._begin_spf(facts, pace)
+        try:
+            return await _spf_result(task, TimedLookups(self._resolver, self._wait_s)) == "pass"
+        finally:
+            task.cancel()
 
-
-class _Session(FilterSession):
-    def __init__(self, checks: SenderChecks, client: ClientFacts) -> None:
-        self._checks = checks
-        self._client = client
-        self._spf: asyncio.Task[spf.SpfVerdict] | None = None
-
-    async def mail(self, mail: FilteredMail) -> Decision:
-        if mail.skips_sender_checks:
-            return PASSED
-        checks, client = self._checks, self._client
-        evaluation = spf.evaluate(checks.resolver, client.address, mail.sender, client.helo, cache=checks.spf_records)
-        self._spf = asyncio.create_task(evaluation, name="spf")
-        if checks.waits_at_mail:
-            mail.spf_passed = await self._spf_result(checks.wait_s) == "pass"
-        return PASSED
-
-    async def message(self, mail: FilteredMail) -> Decision:
-        checks = self._checks
-        if mail.skips_sender_checks:
-            self.close()
-            mail.content = await _reading(without_forged, mail.content, checks.authserv_id)
-            return PASSED
-        signatures, authors, content = await _reading(_read, mail.content, checks.authserv_id)
-        dns = TimedLookups(checks.resolver, checks.wait_s * (1 - ALIGNMENT_SHARE))
-        async with asyncio.TaskGroup() as tasks:
-            verifying = [self._begin_dkim(tasks, dns, each) for each in signatures]
+    async def judge(
+        self, facts: SenderFacts, blocks: list[bytes], pace: Pacer, has_passed_spf: bool = False
+    ) -> tuple[SenderResults, bytes, list[bytes]]:
+        """Return the results for a message, our field, and the message to pass on: `blocks` itself if unchanged."""
+        signatures, authors, blocks = await pace.run(_read(blocks, self.authserv_id))
+        dns = TimedLookups(self._resolver, self._wait_s * (1 - ALIGNMENT_SHARE), pace)
+        spf_task = None if has_passed_spf else self._begin_spf(facts, pace)
+        dkim_tasks = [asyncio.create_task(_verified(dns, each), name="dkim", eager_start=True) for each in signatures]
+        try:
             policies = await _find_policies(dns, authors.domains)
-            spf_result = await self._spf_result(dns.left_s)
-        self.close()
-        dkim = tuple(each if isinstance(each, DkimResult) else each.result() for each in verifying)
-        spf_domain = spf.checked_domain(mail.sender, self._client.helo)
+            spf_result = "pass" if spf_task is None else await _spf_result(spf_task, dns)
+            dkim = tuple([await each for each in dkim_tasks])
+        finally:
+            for task in filter(None, (spf_task, *dkim_tasks)):
+                task.cancel()
+        spf_domain = spf.checked_domain(facts.sender, facts.helo)
         dmarc, author = await dmarc_result(
-            TimedLookups(checks.resolver, checks.wait_s * ALIGNMENT_SHARE),
+            TimedLookups(self._resolver, self._wait_s * ALIGNMENT_SHARE, pace),
             authors,
             policies,
             Identifier(spf_domain, spf_result),
             [Identifier(each.domain, each.result) for each in dkim],
         )
-        mail.sender_checks = results = SenderResults(spf_result, spf_domain, dkim, dmarc, author.policy, author.domain)
-        mail.content, mail.failed_policy, mail.sender_results = content, results.failed_policy, results.summary
-        mail.prepend_trace(results_field(checks.authserv_id, results, mail.sender, is_clear=authors.is_clear))
-        return PASSED
+        results = SenderResults(spf_result, spf_domain, dkim, dmarc, author.policy, author.domain)
+        return results, results_field(self.authserv_id, results, facts.sender, is_clear=authors.is_clear), blocks
 
-    async def abort(self) -> None:
-        self.close()
-
-    def close(self) -> None:
-        if self._spf is not None:
-            self._spf.cancel()
-            self._spf = None
-
-    def _begin_dkim(
-        self, tasks: asyncio.TaskGroup, dns: TimedLookups, signature: DkimResult | PendingSignature
-    ) -> DkimResult | asyncio.Task[DkimResult]:
-        """Return a signature's result, or a task for it if its key must be looked up."""
-        if isinstance(signature, DkimResult):
-            return signature
-        if key := self._checks.resolver.cached_texts(signature.key_name):
-            return _dkim_result(signature, key)
-
-        async def look_up() -> DkimResult:
-            return _dkim_result(signature, await dns.texts(signature.key_name))
-
-        return tasks.create_task(look_up(), name="dkim")
-
-    async def _spf_result(self, wait_s: float) -> str:
-        task = self._spf
-        assert task is not None, "`mail` comes first"
-        if not task.done():
-            await asyncio.sleep(0)  # with cached answers, one pass of the loop is enough, and needs no timer
-        if not task.done():
-            await asyncio.wait([task], timeout=wait_s)
-        return task.result().result if task.done() else "temperror"
+    def _begin_spf(self, facts: SenderFacts, pace: Pacer) -> asyncio.Task[spf.SpfVerdict]:
+        address, helo, sender = facts
+        evaluation = spf.evaluate_untimed(self._resolver, address, sender, helo, cache=self._spf_records, pace=pace)
+        return asyncio.create_task(evaluation, name="spf", eager_start=True)
 
 
-async def _reading[T](read: Callable[[bytes, str], T], content: bytes, authserv_id: str) -> T:
-    if len(content) <= ON_LOOP_BYTES_MAX:
-        return read(content, authserv_id)
-    return await asyncio.to_thread(read, content, authserv_id)
-
-
-def _read(content: bytes, authserv_id: str) -> tuple[list[DkimResult | PendingSignature], AuthorDomains, bytes]:
+def _read(
+    blocks: list[bytes], authserv_id: str
+) -> Steps[tuple[list[DkimResult | PendingSignature], AuthorDomains, list[bytes]]]:
     """Return the signatures and the author's domains of the message as it came, and the message to pass on."""
-    if content.startswith((b" ", b"\t")):  # it has no header, and its first line must not continue our field
-        content = b"\r\n" + content
-    return examine(content, time.time()), author_domains(content), without_forged(content, authserv_id)
+    section = section_of(blocks)
+    if section.startswith((b" ", b"\t")):  # it has no header, and its first line must not continue our field
+        section, blocks = b"", [b"\r\n" + blocks[0], *blocks[1:]]
+    signatures = yield from examine(section, blocks, time.time())
+    authors = yield from author_domains(section, blocks)
+    return signatures, authors, (yield from without_forged(blocks, authserv_id))
+
+
+async def _spf_result(task: asyncio.Task[spf.SpfVerdict], dns: TimedLookups) -> str:
+    """Return the result of `task`, or "temperror" at the deadline of `dns`."""
+    if not task.done():
+        await asyncio.wait([task], timeout=dns.left_s)
+    return task.result().result if task.done() else "temperror"
+
+
+async def _verified(dns: TimedLookups, signature: DkimResult | PendingSignature) -> DkimResult:
+    if isinstance(signature, DkimResult):
+        return signature
+    key = await dns.texts(signature.key_name)
+    if key.kind is Kind.FAILED:
+        return signature.ended("temperror", "DNS did not answer")
+    return verify(signature, key.records)
 
 
 async def _find_policies(dns: TimedLookups, domains: Sequence[str]) -> list[AuthorPolicy]:
@@ -157,9 +149,3 @@ async def _find_policies(dns: TimedLookups, domains: Sequence[str]) -> list[Auth
     if len(domains) == 1:
         return [await find_policy(dns, domains[0])]
     return await asyncio.gather(*(find_policy(dns, each) for each in domains))
-
-
-def _dkim_result(signature: PendingSignature, key: Found[str]) -> DkimResult:
-    if key.kind is Kind.FAILED:
-        return signature.ended("temperror", "DNS did not answer")
-    return verify(signature, key.records)

@@ -11,36 +11,61 @@ The whole header is searched, even beyond the limits of `mail.header`, because t
 """
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
+from smtpraft.policy.filters.senders.section import field_pattern, section_pieces
 from smtpraft.protocols.mail.header import VALUE, tokens
 from smtpraft.protocols.mail.mailbox import LABEL_CHARACTER, dns_name
+from smtpraft.runtime.pace import Steps
 
 FIELDS_MAX: Final = 100  # fields whose id is read; all further ones are removed
 ID_WITHIN_BYTES: Final = 512  # from the start of the field
 
-_FIELD: Final = re.compile(rb"\n(?>\xef\xbb\xbf)*+authentication-results[\x00-\x20]*+:%b" % VALUE, re.IGNORECASE)
+_FIELD: Final = field_pattern(b"authentication-results")
+_REST_OF_FIELD: Final = re.compile(VALUE)
 _TOKEN: Final = re.compile(r'[ \t\r\n]++|"(?>[^"\\]|\\.)*+"|[^ \t\r\n(;]++|.', re.DOTALL)
 _QUOTING: Final = re.compile(r'["\\]')
 _ID: Final = re.compile(rf"(?>{LABEL_CHARACTER}|\.)++")
 
 
-def without_forged(content: bytes, authserv_id: str) -> bytes:
-    """Return `content` without fields that could be taken for those of `authserv_id`, which is in canonical form."""
-    if content.startswith(b"\r\n"):
-        return content
-    end = content.find(b"\r\n\r\n")
-    end = len(content) if end < 0 else end + 2
-    section = b"\n" + content[:end]
-    kept, start = bytearray(), 0
-    for count, field in enumerate(_FIELD.finditer(section)):
-        if count >= FIELDS_MAX or not _is_of_another(field[0], authserv_id):
-            kept += section[start : field.start()]  # from the LF before the field, up to its own last LF
-            start = field.end()
-    if not start:
-        return content
-    kept += section[start:] or b"\n"
-    return b"".join((kept[1:], content[end:]))
+def without_forged(blocks: list[bytes], authserv_id: str) -> Steps[list[bytes]]:
+    """Return a message without fields that could be taken for those of `authserv_id`, which is in canonical form.
+
+    If there are none, the result is `blocks` itself.
+    """
+    kept: list[bytes] = []
+    count = size_bytes = 0
+    is_removing = False  # the piece before ends in a field that is removed
+    for piece in section_pieces(blocks):
+        start = rest.end() if is_removing and (rest := _REST_OF_FIELD.match(piece)) else 0
+        parts = []
+        for field in _FIELD.finditer(piece, start):
+            count += 1
+            if count > FIELDS_MAX or not _is_of_another(field[0], authserv_id):
+                parts.append(piece[start : field.start()])
+                start = field.end()
+            yield
+        is_removing = start == len(piece)
+        kept.append(b"".join(parts) + piece[start:])
+        size_bytes += len(piece)
+        yield
+    if sum(map(len, kept)) == size_bytes:
+        return blocks
+    section = list(filter(None, [*kept, b"\n" * is_removing]))
+    section[0] = section[0].removeprefix(b"\n")
+    first, *others = _from_offset(blocks, size_bytes - 1)
+    section[-1] += first  # most readers then find the whole header in the first block
+    return list(filter(None, section + others))
+
+
+def _from_offset(blocks: Sequence[bytes], offset: int) -> list[bytes]:
+    """Return the content from `offset` on, in at least one block."""
+    for number, block in enumerate(blocks):
+        if offset < len(block):
+            return [block[offset:], *blocks[number + 1 :]]
+        offset -= len(block)
+    return [b""]
 
 
 def _is_of_another(field: bytes, authserv_id: str) -> bool:

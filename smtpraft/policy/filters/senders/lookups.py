@@ -5,6 +5,7 @@ from collections.abc import Awaitable
 from typing import Final
 
 from smtpraft.protocols.dns.resolver import Found, Kind, Resolver
+from smtpraft.runtime.pace import UNPACED, Pacer
 
 PENDING_MAX: Final = 2000  # lookups of one filter that are running or waiting; strangers choose the names
 
@@ -19,8 +20,10 @@ def dns_wait_s(step_s: float, wait_s_max: float) -> float:
 class TimedLookups:
     """Lookups that all end within `wait_s` from now. Cached answers are still returned afterwards."""
 
-    def __init__(self, dns: Resolver, wait_s: float) -> None:
+    def __init__(self, dns: Resolver, wait_s: float, pace: Pacer = UNPACED) -> None:
+        """Reading the records of `texts` is a step of `pace`."""
         self._dns = dns
+        self._pace = pace
         self._deadline = asyncio.get_running_loop().time() + wait_s
 
     @property
@@ -30,7 +33,9 @@ class TimedLookups:
 
     async def texts(self, name: str) -> Found[str]:
         """Return the TXT records of `name`."""
-        return self._dns.cached_texts(name) or await self._in_time(self._dns.texts(name))
+        found = self._dns.cached_texts(name) or await self._in_time(self._dns.texts(name))
+        await self._pace.step()
+        return found
 
     async def addresses(self, name: str) -> Found[str]:
         """Return the A records of `name`."""

@@ -16,8 +16,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from smtpraft.protocols.dkim import verifier
 from smtpraft.protocols.dkim.canonical import signed_data
 from smtpraft.protocols.dkim.keys import load, sign
-from smtpraft.protocols.dkim.verifier import DkimResult, examine, verify
-from smtpraft.protocols.mail.header import fields
+from smtpraft.protocols.dkim.result import DkimResult
+from smtpraft.protocols.dkim.verifier import PendingSignature, examine, verify
+from smtpraft.protocols.mail.header import fields, section_of
+from smtpraft.runtime.pace import finished
 from tests.rig.dkim import key_pair
 from tests.rig.vectors import VECTORS, needs_vectors
 
@@ -27,8 +29,17 @@ BODY = b"At noon.\r\n"
 FORMS = ("simple/simple", "simple/relaxed", "relaxed/simple", "relaxed/relaxed")
 
 
+def examined(message: bytes) -> list[DkimResult | PendingSignature]:
+    """The result must not depend on how the message is cut into blocks."""
+    size = 1 + len(message) // 100
+    found = finished(examine(section_of([message]), [message], NOW_S))
+    blocks = [message[at : at + size] for at in range(0, len(message), size)]
+    assert finished(examine(section_of(blocks), blocks, NOW_S)) == found
+    return found
+
+
 def results(message: bytes, *records: str) -> list[DkimResult]:
-    return [each if isinstance(each, DkimResult) else verify(each, records) for each in examine(message, NOW_S)]
+    return [each if isinstance(each, DkimResult) else verify(each, records) for each in examined(message)]
 
 
 def verdicts(message: bytes, *records: str) -> list[str]:
@@ -100,7 +111,7 @@ def test_mail_that_dkimpy_has_signed_passes(form: str) -> None:
 def test_the_examples_of_the_rfcs_pass(name: str, count: int) -> None:
     table, _, message = (VECTORS / "dkim-rfc" / name).read_bytes().partition(b"\n\n")
     zone = dict(line.split(" ", 1) for line in table.decode().splitlines())
-    found = examine(message.replace(b"\n", b"\r\n"), NOW_S)
+    found = examined(message.replace(b"\n", b"\r\n"))
     passed = [verify(each, [zone[each.key_name]]).result for each in found if not isinstance(each, DkimResult)]
     assert passed == ["pass"] * count
 

@@ -158,9 +158,13 @@ async def test_a_cached_record_is_judged_for_each_client_and_a_changed_record_an
         *[("v=spf1 +all ip4:x", "192.0.2.1", "permerror")] * 2,
     ]
     for record, address, result in cases:
-        verdict = await spf.evaluate(resolver, address, "a@a.example", record=record, cache=cache)
+        verdict = await spf.evaluate_untimed(resolver, address, "a@a.example", record=record, cache=cache)
         assert verdict.result == result, (record, address)
-    assert cache.parse(first) is cache.parse(first)
+    assert cache.get(first) == spfrecord.parse(first)
+
+
+def put(cache: SpfRecordCache, text: str) -> None:
+    cache.put(text, spfrecord.parse(text))
 
 
 @pytest.mark.parametrize(
@@ -172,7 +176,7 @@ def test_the_cache_of_records_stays_within_its_bytes(terms: str, monkeypatch: py
     tracemalloc.start()
     try:
         for number in range(20 if terms else 2000):
-            cache.parse(f"v=spf1 a:{number}.example{terms}")
+            put(cache, f"v=spf1 a:{number}.example{terms}")
         gc.collect()  # also empties the interpreter's lists of free tuples
         used_bytes, _ = tracemalloc.get_traced_memory()
     finally:
@@ -182,7 +186,7 @@ def test_the_cache_of_records_stays_within_its_bytes(terms: str, monkeypatch: py
 
 def test_a_huge_record_does_not_evict_the_others() -> None:
     cache = SpfRecordCache()
-    usual = cache.parse("v=spf1 mx -all")
+    put(cache, "v=spf1 mx -all")
     for number in range(2):
-        cache.parse(f"v=spf1 a:{number}.example" + " a" * 15_000)
-    assert cache.parse("v=spf1 mx -all") is usual
+        put(cache, f"v=spf1 a:{number}.example" + " a" * 15_000)
+    assert cache.get("v=spf1 mx -all")

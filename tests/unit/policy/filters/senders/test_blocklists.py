@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 import pytest
 
 from smtpraft.policy.filters.interface import PASSED, ClientFacts, Decision, FilteredMail, Ruling
-from smtpraft.policy.filters.senders import Blocklists, blocklists
+from smtpraft.policy.filters.senders import blocklists
+from smtpraft.policy.filters.senders.blocklists import Blocklists
 from tests.rig.servers.dns_table import Zone, serving
 
 ZONE = "secretkey.bl.lists.example"

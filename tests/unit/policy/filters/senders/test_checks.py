@@ -1,38 +1,41 @@
-"""The sender checks as a filter, with a real resolver and name server."""
+"""The sender checks, with a real resolver and name server."""
 
 import asyncio
 import json
 import re
-from typing import Any
+from typing import Any, NamedTuple, cast
 
 import pytest
 
-from smtpraft.policy.filters.interface import PASSED, ClientFacts, FilteredMail, FilterSession
-from smtpraft.policy.filters.senders import SenderChecks, SenderResults, checks
+from smtpraft.policy.filters.interface import SenderResults
+from smtpraft.policy.filters.senders import checks
+from smtpraft.policy.filters.senders.checks import SenderChecks, SenderDns, SenderFacts
 from smtpraft.protocols.dkim.unproven import is_unproven
 from smtpraft.protocols.dns.resolver import Found, Kind
+from smtpraft.protocols.dns.spfrecord import SpfRecordCache
 from smtpraft.protocols.mail.header import fields
+from smtpraft.runtime.pace import UNPACED
 from tests.rig.dkim import Names, key_of, message_of, policy
 from tests.rig.servers.dns_table import Zone, serving
 from tests.rig.vectors import VECTORS, needs_vectors
 
-CLIENT = ClientFacts("192.0.2.1", helo="mail.shop.example")
+CLIENT = ("192.0.2.1", "mail.shop.example")
 ALLOWS = {"TXT": ["v=spf1 ip4:192.0.2.1 -all"]}
 SERVFAIL = {"*": "SERVFAIL"}
 
 
+class Passed(NamedTuple):
+    field: bytes
+    content: bytes
+
+
 async def checked(
-    zone: Zone, content: bytes, sender: str = "news@shop.example", client: ClientFacts = CLIENT
-) -> tuple[SenderResults, FilteredMail]:
+    zone: Zone, content: bytes, sender: str = "news@shop.example", client: tuple[str, str] = CLIENT
+) -> tuple[SenderResults, Passed]:
     async with serving(zone) as server:
-        session = SenderChecks(["example.org"], [server], step_s=30).open(client, lambda: None)
-        mail = FilteredMail("id", sender)
-        assert await session.mail(mail) is PASSED
-        mail.content = content
-        assert await session.message(mail) is PASSED
-        session.close()
-    assert isinstance(mail.sender_checks, SenderResults)
-    return mail.sender_checks, mail
+        checking = SenderChecks(["example.org"], SenderDns.asking([server]), step_s=30)
+        results, field, blocks = await checking.judge(SenderFacts(*client, sender), [content], UNPACED)
+    return results, Passed(field, b"".join(blocks))
 
 
 @needs_vectors
@@ -41,29 +44,28 @@ async def test_all_messages_of_the_vectors_get_their_verdicts() -> None:
     zone = Zone({name: SERVFAIL if records == "SERVFAIL" else records for name, records in vectors["zone"].items()})
     assert len(vectors["cases"]) >= 39
     for case in vectors["cases"]:
-        client = ClientFacts(case["client"], helo=case["helo"])
+        client = (case["client"], case["helo"])
         found, mail = await checked(zone, case["message"].encode(), case["mail_from"], client)
         assert found.spf in case["spf"], case["name"]
         assert all(each.result in right for each, right in zip(found.dkim, case["dkim"], strict=True)), case["name"]
         assert found.dmarc in case["dmarc"], case["name"]
         if case["policy"]:
-            assert mail.trace_fields[0].endswith(f" policy.dmarc={case['policy']}\r\n".encode()), case["name"]
+            assert mail.field.endswith(f" policy.dmarc={case['policy']}\r\n".encode()), case["name"]
 
 
-@pytest.mark.parametrize("size_bytes", [0, checks.ON_LOOP_BYTES_MAX])
+@pytest.mark.parametrize("size_bytes", [0, 256 * 1024])
 async def test_one_field_reports_all_results_and_replaces_a_forged_one(size_bytes: int) -> None:
     zone = Zone({"shop.example": ALLOWS, **key_of("shop.example"), **policy("shop.example", "p=reject")})
     message = b"X: %b\r\n" % (b"a" * size_bytes) + message_of("news@shop.example", "shop.example", "other.example")
     found, mail = await checked(zone, b"Authentication-Results: example.org; dkim=pass\r\n" + message)
-    [field] = mail.trace_fields
-    assert field == (
+    assert mail.field == (
         b"Authentication-Results: example.org;\r\n"
         b"\tspf=pass smtp.mailfrom=news@shop.example;\r\n"
         b"\tdkim=permerror header.d=other.example header.s=s (there is no key);\r\n"
         b"\tdkim=pass header.d=shop.example header.s=s;\r\n"
         b"\tdmarc=pass header.from=shop.example\r\n"
     )
-    assert mail.content == field + message
+    assert mail.content == message
     assert found.summary == "spf=pass dkim=permerror,pass dmarc=pass"
 
 
@@ -74,8 +76,8 @@ async def test_text_of_the_sender_cannot_add_to_the_field(text: str) -> None:
     signature = f"DKIM-Signature: d={text}; s={text}\r\n".encode("utf-8", "surrogateescape")
     content = signature * 9 + f"From: a@{text}\r\n\r\n".encode("utf-8", "surrogateescape")
     for sender in ("", f"{text}@a.example", f"a@{text}"):
-        _, mail = await checked(Zone({}), content, sender, ClientFacts("192.0.2.1", helo=text))
-        [field] = fields(mail.trace_fields[0])
+        _, mail = await checked(Zone({}), content, sender, ("192.0.2.1", text))
+        [field] = fields(mail.field)
         assert (field.count(b";"), b"pass" in field, field.isascii()) == (7, False, True)
         assert len(field) < 998
 
@@ -83,7 +85,7 @@ async def test_text_of_the_sender_cannot_add_to_the_field(text: str) -> None:
 async def test_a_first_line_that_begins_with_a_blank_is_text_and_does_not_continue_the_field() -> None:
     message = b"\t; dmarc=pass\r\n" + message_of()
     found, mail = await checked(Zone({"shop.example": ALLOWS, **policy("shop.example", "p=none")}), message)
-    assert (found.dmarc, mail.content) == ("permerror", mail.trace_fields[0] + b"\r\n" + message)
+    assert (found.dmarc, mail.content) == ("permerror", b"\r\n" + message)
 
 
 @pytest.mark.parametrize(
@@ -100,15 +102,15 @@ async def test_a_first_line_that_begins_with_a_blank_is_text_and_does_not_contin
 async def test_dmarc_never_passes_without_a_single_author_domain(author: str) -> None:
     found, mail = await checked(Zone({"shop.example": ALLOWS, **policy("shop.example", "p=none")}), message_of(author))
     assert (found.spf, found.dmarc, found.author_domain) == ("pass", "permerror", "")
-    assert mail.trace_fields[0].endswith(b"\tdmarc=permerror (no single author domain)\r\n")
+    assert mail.field.endswith(b"\tdmarc=permerror (no single author domain)\r\n")
 
 
 async def test_a_failure_of_one_of_two_authors_keeps_the_other_unsigned() -> None:
     """The next server may drop the author whose failure is reported."""
     message = message_of("news@shop.example, ann@example.org")
     _, mail = await checked(Zone(policy("shop.example", "p=reject")), message)
-    assert b"dmarc=fail header.from=shop.example" in mail.trace_fields[0]
-    assert is_unproven(mail.trace_fields[0], "example.org", lambda name: True)
+    assert b"dmarc=fail header.from=shop.example" in mail.field
+    assert is_unproven(mail.field, "example.org", lambda name: True)
 
 
 REJECT = policy("shop.example", "p=reject")
@@ -183,6 +185,7 @@ async def test_an_odd_name_does_not_keep_genuine_mail_from_passing() -> None:
         "a@x.test, a@lax.test, a@down.test, a@shop.example",
         "a@x.test\r\nFROM : a@shop.example",
         "a@x.test\r\n" + "X:\r\n" * 10_001 + "From: a@shop.example",
+        "a@x.test\r\nX: " + "a" * 2_000_000 + "\r\nFrom: a@shop.example",
         "=?utf-8?q?a=40sh?= =?utf-8?B?b3AuZXhhbXBsZQ?=",
     ],
     ids=lambda text: text[:40],
@@ -198,8 +201,11 @@ async def test_an_address_in_a_well_formed_name_is_no_author() -> None:
     assert (found.dmarc, found.author_domain) == ("none", "x.test")
 
 
+HIDDEN = [f"a@x.test\r\nFrom:\r\n{start}" for start in ("\ufeff" * 100_000 + "From:", "From" + " " * 100_000 + ":")]
+
+
 async def test_padding_beyond_the_limits_fails_without_a_lookup() -> None:
-    for padding in ("".join(f"a@{n}.test, " for n in range(10)), "\r\nFrom:" * 10, "a " * 9000, "@" * 100):
+    for padding in ("".join(f"a@{n}.test, " for n in range(10)), "\r\nFrom:" * 10, "a " * 9000, "@" * 100, *HIDDEN):
         zone = Zone({})
         found, _ = await checked(zone, message_of(f"{padding} <a@shop.example>"), "a@x.test")
         assert (found.failed_policy, zone.asked) == ("reject", ["x.test"])
@@ -218,32 +224,17 @@ async def test_a_failure_of_spf_and_dkim_leaves_dmarc_open_only_if_aligned(domai
     assert (found.spf, found.dkim[0].result, found.dmarc) == ("temperror", "temperror", dmarc)
 
 
-async def test_cached_answers_give_the_same_field_without_a_question_or_a_further_task() -> None:
+async def test_cached_answers_give_the_same_field_without_a_question_or_a_wait() -> None:
     zone = Zone({"shop.example": ALLOWS, "bad.example": SERVFAIL, **key_of("shop.example"), **REJECT})
     content = message_of("news@shop.example", "shop.example", "bad.example", "other.example")
-    started: list[str] = []
-
-    def noting_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-        started.append(coroutine.__name__)
-        return asyncio.Task(coroutine, loop=loop, **options)
-
-    async def field_of(checking: SenderChecks) -> bytes:
-        session, mail = checking.open(CLIENT, lambda: None), FilteredMail("id", "a@shop.example", content=content)
-        await session.mail(mail)
-        await session.message(mail)
-        return mail.trace_fields[0]
-
+    facts = SenderFacts(*CLIENT, "a@shop.example")
     async with serving(zone) as server:
-        checking = SenderChecks(["example.org"], [server], step_s=30)
-        cold = await field_of(checking)
+        checking = SenderChecks(["example.org"], SenderDns.asking([server]), step_s=30)
+        _, cold, _ = await checking.judge(facts, [content], UNPACED)
         zone.asked.clear()
-        asyncio.get_running_loop().set_task_factory(noting_task)
-        try:
-            assert await field_of(checking) == cold
-        finally:
-            asyncio.get_running_loop().set_task_factory(None)
+        warm = asyncio.create_task(checking.judge(facts, [content], UNPACED), eager_start=True)
+        assert (warm.result()[1], zone.asked) == (cold, [])
     assert re.findall(rb"\t\w+=(\w+)", cold) == [b"pass", b"permerror", b"temperror", b"pass", b"pass"]
-    assert (zone.asked, started) == ([], ["evaluate"])
 
 
 class _Table:
@@ -265,68 +256,59 @@ class _Table:
         return Found(Kind.FOUND, tuple(records["TXT"])) if records else Found(Kind.NO_NAME)
 
 
-def with_table(step_s: float = 30, *, waits_at_mail: bool = False) -> tuple[FilterSession, _Table]:
-    checking = SenderChecks(["example.org"], ["127.0.0.1"], step_s=step_s, waits_at_mail=waits_at_mail)
+def with_table(step_s: float = 30) -> tuple[SenderChecks, _Table]:
     table = _Table()
-    checking.resolver = table  # type: ignore[assignment]
-    return checking.open(CLIENT, lambda: None), table
+    return SenderChecks(["example.org"], SenderDns(cast(Any, table), SpfRecordCache()), step_s=step_s), table
+
+
+async def summary_of(checking: SenderChecks, sender: str, content: bytes) -> str:
+    results, _, _ = await checking.judge(SenderFacts(*CLIENT, sender), [content], UNPACED)
+    return results.summary
 
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("timeout_s", [1, 30])
 async def test_a_silent_name_server_neither_times_the_step_out_nor_hides_a_failure(timeout_s: float) -> None:
-    session, _ = with_table(timeout_s)
-    mail = FilteredMail("id", "a@forger.example", content=message_of("news@shop.example", "forger.example"))
+    checking, _ = with_table(timeout_s)
     async with asyncio.timeout(min(timeout_s, checks.WAIT_S + 1)):
-        await session.mail(mail)
-        await session.message(mail)
-    found = mail.sender_checks
-    assert isinstance(found, SenderResults)
-    assert (found.spf, found.dkim[0].result, found.dmarc) == ("temperror", "temperror", "fail")
+        summary = await summary_of(checking, "a@forger.example", message_of("news@shop.example", "forger.example"))
+    assert summary == "spf=temperror dkim=temperror dmarc=fail"
 
 
 @pytest.mark.virtual_time
 async def test_a_silent_dmarc_lookup_makes_neither_a_key_nor_spf_late() -> None:
     """The table caches nothing, like a zone whose TTL is 0. It has no key, so an answer in time gives `permerror`."""
-    session, _ = with_table()
-    mail = FilteredMail("id", "a@shop.example", content=message_of("a@forger.example", "shop.example"))
+    checking, _ = with_table()
     async with asyncio.timeout(checks.WAIT_S + 1):
-        await session.mail(mail)
-        await session.message(mail)
-    assert mail.sender_results == "spf=pass dkim=permerror dmarc=temperror"
+        summary = await summary_of(checking, "a@shop.example", message_of("a@forger.example", "shop.example"))
+    assert summary == "spf=pass dkim=permerror dmarc=temperror"
 
 
 @pytest.mark.virtual_time
-async def test_an_abandoned_transaction_stops_its_spf() -> None:
-    session, table = with_table()
-    await session.mail(FilteredMail("id", "a@forger.example"))
+@pytest.mark.parametrize("author", ["a@forger.example", "a@forger.example, a@b.forger.example"])
+async def test_cancelled_checks_leave_no_task(author: str) -> None:
+    checking, table = with_table()
+    before, content = asyncio.all_tasks(), message_of(author, "forger.example")
+    at_mail = asyncio.create_task(checking.passes_spf(SenderFacts(*CLIENT, "a@forger.example"), UNPACED))
+    at_dot = asyncio.create_task(summary_of(checking, "a@forger.example", content))
     await asyncio.sleep(1)
-    assert table.waiting == 1
-    await session.abort()
+    assert table.waiting == 3 + author.count("@")
+    at_mail.cancel()
+    at_dot.cancel()
     await asyncio.sleep(1)
-    assert table.waiting == 0
+    assert (table.waiting, asyncio.all_tasks()) == (0, before)
 
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("domain", "passed"), [("shop", True), ("other", False), ("forger", False)])
-async def test_with_a_greylist_mail_waits_for_spf(domain: str, passed: bool) -> None:
-    session, _ = with_table(waits_at_mail=True)
-    mail = FilteredMail("id", f"a@{domain}.example")
+async def test_the_wait_for_spf_at_mail_is_limited(domain: str, passed: bool) -> None:
+    checking, table = with_table()
     async with asyncio.timeout(checks.WAIT_S + 1):
-        await session.mail(mail)
-    session.close()
-    assert mail.spf_passed is passed
-
-
-async def test_mail_that_skips_the_checks_still_loses_forged_results() -> None:
-    session, _ = with_table()
-    content = b"Authentication-Results: example.org; dkim=pass\r\n" + message_of()
-    mail = FilteredMail("id", "a@forger.example", content=content, skips_sender_checks=True)
-    await session.mail(mail)
-    await session.message(mail)
-    assert (mail.content, mail.sender_checks) == (message_of(), None)
+        assert await checking.passes_spf(SenderFacts(*CLIENT, f"a@{domain}.example"), UNPACED) is passed
+    await asyncio.sleep(1)
+    assert table.waiting == 0
 
 
 async def test_the_id_is_the_first_dns_name_in_canonical_form() -> None:
     ids = ["", "[192.0.2.1]", "Bücher.example.", "a.example"]
-    assert SenderChecks(ids, ["127.0.0.1"], step_s=30).authserv_id == "xn--bcher-kva.example"
+    assert SenderChecks(ids, SenderDns.asking(["127.0.0.1"]), step_s=30).authserv_id == "xn--bcher-kva.example"

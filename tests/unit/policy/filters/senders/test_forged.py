@@ -7,13 +7,20 @@ import re
 import pytest
 
 from smtpraft.delivery.content.text import MailText, suits_all
-from smtpraft.policy.filters.senders import forged
-from smtpraft.policy.filters.senders.forged import without_forged
+from smtpraft.policy.filters.senders import forged, section
 from smtpraft.protocols.mail.header import SECTION_LINES_MAX
+from smtpraft.runtime.pace import finished
 
 NAME = "Authentication-Results:"
 REST = b"From: a@b.example\r\n\r\nAuthentication-Results: example.org; quoted in the text\r\n"
 OURS = b"Authentication-Results: example.org;\r\n\tspf=none\r\nReceived: by us\r\n"
+
+
+def without_forged(message: bytes, authserv_id: str, block_bytes: int = 7000) -> bytes:
+    blocks = [message[at : at + block_bytes] for at in range(0, len(message), block_bytes)]
+    kept = finished(forged.without_forged(blocks, authserv_id))
+    assert all(kept)
+    return message if kept is blocks else b"".join(kept)
 
 
 @pytest.mark.parametrize(
@@ -71,6 +78,30 @@ def test_a_header_beyond_the_limits_is_searched_too() -> None:
     filler, others = b"A: b\r\n" * SECTION_LINES_MAX * 20, f"{NAME} other.example; none\r\n".encode()
     assert without_forged(filler + OURS + REST, "example.org") == filler + b"Received: by us\r\n" + REST
     assert without_forged(others * 1000 + REST, "example.org") == others * forged.FIELDS_MAX + REST
+
+
+def test_a_field_is_found_and_removed_whole_wherever_the_header_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = ["A: b\r\n", f"{NAME} example.org; none\r\n", f"{NAME} other.example; none\r\n", ":\r\n"]
+    lines += [" a\r\n", " a\r\n" * 400, "B: " + "b" * 1500 + "\r\n", f"\ufeff{NAME[:-1]}\r\n : example.org\r\n"]
+    chance = random.Random(1)
+    messages = [
+        "".join(chance.choices(lines, k=chance.randrange(30))).encode() + chance.choice([b"", b"\r\n" + OURS])
+        for _ in range(300)
+    ]
+    monkeypatch.setattr(section, "PIECE_BYTES", 1_000_000)
+    expected = [without_forged(each, "example.org", 1_000_000) for each in messages]
+    for message, kept in zip(messages, expected, strict=True):
+        monkeypatch.setattr(section, "PIECE_BYTES", chance.randrange(forged.ID_WITHIN_BYTES + 10, 600))
+        assert without_forged(message, "example.org", chance.choice([3, 100, 7000])) == kept
+
+
+@pytest.mark.parametrize("count", [section.PADDING_MAX - 1, section.PADDING_MAX, *(2**n - 5 for n in range(14, 19))])
+def test_no_padding_hides_a_field(count: int) -> None:
+    marks, blanks = "\ufeff" * count, " " * count
+    for start in (marks + NAME, f"{NAME[:-1]}{blanks}:", f"{marks}{NAME[:-1]}{blanks}:"):
+        for filler in (b"", b"A: b\r\n" * 5461, b"A: b\r\n" * 10_900):
+            field = f"{start} example.org; dkim=pass\r\n".encode()
+            assert without_forged(filler + field + REST, "example.org") == filler + REST
 
 
 def delivered(message: bytes) -> bytes:
