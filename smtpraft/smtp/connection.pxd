@@ -51,7 +51,8 @@ cdef class ClientConnection:
     cdef _suspend(self)
     cdef _fail(self, object error)
     cdef _run(self, object step=*, object argument=*)
-    cdef _take_input(self, Py_ssize_t nbytes)
+    cpdef data_received(self, bytes data)
+    cdef _quit(self, str reply)
     cdef bint _yields_turn(self, Py_ssize_t commands_done) except -1
     cdef _idle(self)
     cdef _pause_reading(self)

@@ -13,7 +13,7 @@ dot is written in the callback that reports the commit.
 
 A node rarely runs a full garbage collection, so no reference cycle may hold a session or its content.
 
-All input goes through a buffer that all sessions share.
+Input in clear text goes through a buffer that all sessions share. The TLS layer calls `data_received`.
 """
 
 import asyncio
@@ -22,6 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
+from smtpraft.protocols.tls.server import ServerLayer
 from smtpraft.runtime import sockets
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.host import SessionHost
@@ -126,7 +127,7 @@ class ClientConnection:
             self._fail(error)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        # Decided here, once: the TLS layer may spend the rest of the pass before it calls `buffer_updated`.
+        # Decided here, once: the read itself may spend the rest of the pass.
         self._queues_read = bool(self._unread) or (self._turns.is_spent and not self._is_busy())
         if self._state is not CONTENT:
             return self._buffer
@@ -136,31 +137,27 @@ class ClientConnection:
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        if self._state is CLOSED or self._lost:
-            return  # discarded; reading it avoids a reset
-        if self._queues_read:
+        if not self._queues_read:
+            if self._state is CONTENT:
+                self._turns.end()
+            self.data_received(self._buffer[:nbytes].tobytes())
+        elif not (self._state is CLOSED or self._lost):
             if not self._unread:
                 self._turns.wait(self._take_unread)
             self._unread += self._buffer[:nbytes]
             self._pause_reading()
-        else:
-            if self._state is CONTENT:
-                self._turns.end()
-            self._take_input(nbytes)
 
     def _take_unread(self) -> None:
         """Process the input that waited for a turn, as if the transport had just received it."""
-        while self._unread and not (self._state is CLOSED or self._lost):
-            room = self._buffer
-            count = min(len(room), len(self._unread))
-            room[:count] = self._unread[:count]
-            self._unread = self._unread[count:]
-            if not self._unread:
-                self._resume_reading()
-            self._take_input(count)
+        data, self._unread = self._unread, b""
+        if data:
+            self._resume_reading()
+            self.data_received(data)
 
-    def _take_input(self, nbytes: int) -> None:
-        data = bytes(self._buffer[:nbytes])
+    def data_received(self, data: bytes) -> None:
+        """Process input at once. The caller has waited for its turn."""
+        if self._state is CLOSED or self._lost:
+            return  # discarded; reading it avoids a reset
         if self._state is CONTENT:
             self._run(self._take_content, data)
             return
@@ -245,6 +242,8 @@ class ClientConnection:
 
     def check_time(self, now: float, stressed: bool) -> None:
         """Enforce the time limits. `stressed` is true while connections are scarce, and shortens the idle limit."""
+        if isinstance(self.transport, ServerLayer):
+            self.transport.check_time(now)
         if self._unread:
             return  # the client is waiting for the server
         overdue = now - self._waiting_since > (self._wait_max_stressed_s if stressed else self._wait_max_s)
@@ -318,10 +317,15 @@ class ClientConnection:
             self._run_commands()
         except SessionOver as over:
             log.debug("session over client=%s reason=%r", self.session.client_host, over.reason or over.reply)
-            self._finish(over.reply, over.reason == "quit")
+            self._finish(over.reply, False)
         except Exception as error:
             self._fail(error)
         self._turns.end()
+
+    def _quit(self, reply: str) -> None:
+        """End the session at the client's request."""
+        log.debug("session over client=%s reason=%r", self.session.client_host, "quit")
+        self._finish(reply, True)
 
     def _fail(self, error: Exception) -> None:
         """Log an unexpected exception and end the session."""
@@ -495,6 +499,9 @@ class ClientConnection:
         if self._lost or self.transport is None:
             self._host.admission.forget(self)
             return
+        if polite and isinstance(self.transport, ServerLayer):
+            self.transport.write_and_close(b"".join(self._replies))
+            self._replies.clear()
         has_replies = bool(self._replies)
         self._flush()
         if polite or not has_replies or self._eof or self.transport.is_closing():

@@ -10,6 +10,8 @@ Handshake steps run on threads, because the peer's segments, version and key sha
 signature. The peer cannot prolong two steps by much: our ClientHello (`ClientLayer`), and a server's last step in
 TLS 1.3 (`ServerLayer`). They run on the loop while it has time left, which saves two switches between threads.
 
+The session gets the text of all records of one read in one call of `data_received`.
+
 The socket is not read during a step, while the session has paused reading, or while the layer waits for its share of
 loop time; data received by then is buffered here, 64 KiB at most.
 """
@@ -27,11 +29,8 @@ from smtpraft.runtime.turns import LoopBudget
 
 RECORD_BYTES_MAX: Final = 16_384  # RFC 8446 §5.1: the plaintext of one record
 RECEIVED_BYTES_MAX: Final = 64 * 1024
-SLICE_BYTES: Final = RECORD_BYTES_MAX + 22
-"""Passed to OpenSSL at a time: a full record of TLS 1.3. This many bytes of key updates cost some milliseconds.
-
-A slice that ends inside a record costs an exception.
-"""
+SLICE_BYTES: Final = RECORD_BYTES_MAX + 261  # RFC 8446 §5.2: a full record, with its header
+"""The most that OpenSSL is given at a time. This many bytes of key updates cost some milliseconds."""
 
 OLD_CIPHERS: Final = "DEFAULT:!kDHE:!kDHEPSK:!aDSS:@SECLEVEL=0"
 """The ciphers for versions before TLS 1.2, whose signatures OpenSSL otherwise refuses.
@@ -63,7 +62,6 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._turns = turns or LoopBudget()
         self._loop = loop
         self._session: Any = session
-        self._is_buffered = isinstance(session, asyncio.BufferedProtocol)
         self._buffer = buffer
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
@@ -83,6 +81,8 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._waits_for_turn = False
         self._has_ended = False
         """True once this end has shut down its sending direction."""
+        self._peer_has_ended = False
+        """True once the peer's close_notify is read."""
 
     # --- The handshake
 
@@ -139,23 +139,29 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._is_working = False
         if self._agreed is None:
             return  # the connection has ended
+        if error is None:
+            self._begin_session()
+            return
         if self._outgoing.pending:
             self._send_flight(self._outgoing.read())  # alerts too, so that the peer can log why we closed
-        if error is None:
-            self._is_secure = True
-            self._unread = self._incoming.read() + self._unread  # data that arrived with the end of the handshake
-            early, self._early = self._early, []
-            self._report_handshake(None)
-            if early:
-                self.write(b"".join(early))
-            self._resume_reading()
-        elif not isinstance(error, ssl.SSLWantReadError):
+        if not isinstance(error, ssl.SSLWantReadError):
             self._report_handshake(error)
         elif self._unread:
             unread, self._unread = self._unread, b""
             self._take_handshake(unread)
         elif not self._transport.is_closing():
             self._transport.resume_reading()
+
+    def _begin_session(self) -> None:
+        """End the handshake. Our last flight leaves in one write with the text that is ready by then."""
+        self._is_secure = True
+        self._unread = self._incoming.read() + self._unread  # data that arrived with the end of the handshake
+        self._report_handshake(None)
+        if self._early:
+            self._encrypt(b"".join(self._early))
+            self._early.clear()
+        self._resume_reading()
+        self._flush()
 
     def _send_flight(self, records: bytes) -> None:
         sockets.write(self._transport, self._fd, records)
@@ -213,8 +219,10 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
 
     def _send_close_notify(self) -> None:
         if self._is_secure and not self._has_ended and not self._transport.is_closing():
-            with contextlib.suppress(ssl.SSLError):  # we do not wait for the peer's close_notify
+            try:  # noqa: SIM105 -- `suppress` costs three calls, in every connection
                 self.connection.unwrap()
+            except ssl.SSLError:
+                pass  # we do not wait for the peer's close_notify
             self._flush()
         self._has_ended = True
 
@@ -235,6 +243,12 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._agreed = None
         self._send_close_notify()
         self._transport.close()
+
+    def write_and_close(self, data: bytes) -> None:
+        """Like `write` and then `close`, with one system call for the text and the close_notify."""
+        if self._is_secure:
+            self._encrypt(data)
+        self.close()
 
     def abort(self) -> None:
         """Close the connection at once, discarding buffered data."""
@@ -273,10 +287,9 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
     def _resume_reading(self) -> None:
         """Process the buffered data, for which no event will come; then resume reading from the socket."""
         if self._is_secure and self._may_read():
-            unread, self._unread = self._unread, b""
-            if self._incoming.pending or self.connection.pending():
-                self._read_text()
-            self._take_records(memoryview(unread))
+            if self._unread or self._incoming.pending or self._peer_has_ended:
+                unread, self._unread = self._unread, b""
+                self._take_records(memoryview(unread))
             if self._may_read():
                 self._transport.resume_reading()
 
@@ -308,59 +321,64 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._work()
 
     def _take_records(self, data: memoryview) -> None:
-        """Decrypt `data` in slices until the session pauses or this loop iteration's budget is spent; keep the rest.
-
-        Slices also keep the MemoryBIO small, which never shrinks.
-        """
-        for begin in range(0, len(data), SLICE_BYTES):
-            if self._has_ended or self._transport.is_closing():
-                return
-            if self._turns.is_spent and self._may_read():
-                self._waits_for_turn = True
-                self._transport.pause_reading()
-                self._turns.wait(self._take_turn, begin > 0)
-            if self._is_paused or self._waits_for_turn:
-                self._unread = bytes(data[begin:])
-                return
-            self._incoming.write(data[begin : begin + SLICE_BYTES])
-            self._read_text()
-
-    def _read_text(self) -> None:
-        """Pass all complete records to the session, until it pauses."""
-        turns = self._turns
-        incoming, session = self._incoming, self._session
-        wrapper: Any = self.connection
-        connection = wrapper._sslobj  # the C object: its wrapper only adds two calls for each record
-        is_over = False
+        """Pass the text of `data` to the session, as far as this pass of the loop has time; keep the rest."""
+        if self._has_ended or self._transport.is_closing():
+            return
+        if self._is_paused or self._waits_for_turn or self._turns.is_spent:
+            self._keep(data, had_turn=False)
+            return
+        texts: list[bytes] = []
         try:
-            while not (self._is_paused or self._has_ended):
-                turns.begin()
-                if self._is_buffered:
-                    room = session.get_buffer(-1)
-                    count = connection.read(len(room), room)
-                    if not count:
-                        is_over = True
-                        break
-                    turns.end()
-                    session.buffer_updated(count)
-                else:
-                    text = connection.read(RECORD_BYTES_MAX)
-                    if not text:
-                        is_over = True
-                        break
-                    turns.end()
-                    session.data_received(text)
-                if not incoming.pending and not connection.pending():
-                    break  # usually saves raising SSLWantReadError
-        except ssl.SSLWantReadError:
-            turns.end()  # records without text cost time, too
+            rest = self._decrypt(data, texts)
         except ssl.SSLError:
-            turns.end()
+            if texts:
+                self._session.data_received(b"".join(texts))
             self._flush()  # an alert
             self._transport.abort()
-        self._flush()  # replies of the TLS protocol itself, such as key updates
-        if is_over and not self._session.eof_received():
+            return
+        if rest or self._incoming.pending:
+            self._keep(rest, had_turn=True)
+        if texts:
+            self._session.data_received(b"".join(texts))
+        if self._outgoing.pending:
+            self._flush()  # replies of the TLS protocol itself, such as key updates
+        if self._peer_has_ended and self._may_read() and not self._session.eof_received():
             self._transport.close()
+
+    def _decrypt(self, data: memoryview, texts: list[bytes]) -> memoryview:
+        """Append the text of each record to `texts` until the pass is spent. Return what OpenSSL was not given.
+
+        Slices also keep the MemoryBIO small, which never shrinks.
+
+        Raises:
+            ssl.SSLError: a record is invalid, or is a fatal alert.
+        """
+        turns, incoming = self._turns, self._incoming
+        wrapper: Any = self.connection
+        read = wrapper._sslobj.read  # of the C object: its wrapper only adds a call for each record
+        turns.begin()
+        while (data or incoming.pending) and not turns.is_spent:
+            data = data[incoming.write(data[: SLICE_BYTES - incoming.pending]) :]
+            try:
+                text = read(RECORD_BYTES_MAX)
+            except ssl.SSLWantReadError:
+                continue
+            finally:
+                turns.end()  # records without text cost time, too
+            if not text:
+                self._peer_has_ended = True
+                incoming.read()  # RFC 8446 §6.1: whatever follows is ignored
+                return data[:0]
+            texts.append(text)
+        return data
+
+    def _keep(self, unread: memoryview, *, had_turn: bool) -> None:
+        """Keep records until the session reads again, or else until the layer's next turn."""
+        self._unread = bytes(unread)
+        if self._may_read():
+            self._waits_for_turn = True
+            self._transport.pause_reading()
+            self._turns.wait(self._take_turn, had_turn)
 
     def eof_received(self) -> bool:
         """Handle the peer's end of stream. Return True if the session keeps the connection open for writing."""
@@ -372,7 +390,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         """Fail an unfinished handshake, notify the session, and drop it. It refers to this layer, which is a cycle."""
         self._report_handshake(ConnectionResetError("connection lost"))
         self._session.connection_lost(exc)
-        self._session, self._is_buffered = asyncio.Protocol(), False
+        self._session = asyncio.Protocol()
 
     def pause_writing(self) -> None:
         """Notify the session that the write buffer is full."""

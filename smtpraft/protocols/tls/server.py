@@ -89,9 +89,12 @@ class TlsServer:
                 if by_name[name] is not connection.context:
                     connection.context = by_name[name]
 
-        default.sni_callback = choose
         self._context, self._contexts = default, contexts
-        self._without_sni = cache(partial(_make_context, *choice_for(shown[0].names or [""])))
+        self._without_sni: Callable[[], ssl.SSLContext] | None = None
+        default.sni_callback = None
+        if len({frozenset(each.names) for each in shown}) > 1:  # otherwise every name leads to the default
+            default.sni_callback = choose
+            self._without_sni = cache(partial(_make_context, *choice_for(shown[0].names or [""])))
 
     def layer(self, session: asyncio.BaseProtocol, agreed: Agreed, turns: LoopBudget) -> ServerLayer:
         """Return TLS for `session`. `agreed` is called when the handshake ends, unless we close the connection."""
@@ -136,6 +139,8 @@ class ServerLayer(TlsLayer):
     certificate, the client can then only send its Finished, and the step that checks it and issues a ticket is short.
     That step runs on the loop: once for each connection, and for `LAST_FLIGHT_BYTES_MAX` at most. In older versions the
     last step has the key exchange, and after a HelloRetryRequest the signature is still to come.
+
+    The layer has no timer. Its session limits the time for the handshake: by `check_time`, or by a deadline of its own.
     """
 
     def __init__(
@@ -156,7 +161,7 @@ class ServerLayer(TlsLayer):
         self._hello: bytearray | None = bytearray()  # a copy of the client's first record, until it is complete
         self._awaits_finished = False
         self._on_agreed = agreed
-        self._timer: asyncio.TimerHandle | None = None
+        self._began_at = self._loop.time()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start implicit TLS. The session's greeting is held back until the handshake has finished."""
@@ -164,9 +169,13 @@ class ServerLayer(TlsLayer):
         self._session.connection_made(self)
 
     def take_over(self, transport: asyncio.Transport) -> None:
-        """Start the handshake on `transport`, and its timeout. The client's next byte must begin the handshake."""
-        self._timer = self._loop.call_later(HANDSHAKE_S, self._time_out)
+        """Start the handshake on `transport`. The client's next byte must begin the handshake."""
         self.begin(transport, self._threads, self._handshake_ended)
+
+    def check_time(self, now: float) -> None:
+        """Fail a handshake that has lasted `HANDSHAKE_S`. `now` is the loop's time."""
+        if now - self._began_at >= HANDSHAKE_S:
+            self._report_handshake(TimeoutError("no handshake in time"))
 
     def _send_flight(self, records: bytes) -> None:
         super()._send_flight(records)
@@ -191,19 +200,6 @@ class ServerLayer(TlsLayer):
         super()._take_handshake(data)
 
     def _handshake_ended(self, error: Exception | None) -> None:
-        self._stop_timer()
         self._on_agreed(self, error)
         if error is not None:
             self._transport.close()  # the alert has been written
-
-    def _time_out(self) -> None:
-        self._report_handshake(TimeoutError("no handshake in time"))
-
-    def close(self) -> None:
-        self._stop_timer()
-        super().close()
-
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None

@@ -229,6 +229,23 @@ async def test_a_client_that_half_closes_is_answered(server: ServerRig, shop: Ce
     assert len(server.accepted) == 1
 
 
+async def test_commands_are_answered_if_close_notify_comes_in_the_same_segment(
+    server: ServerRig, shop: CertificateFolder
+) -> None:
+    peer = Handshaker(await server.connect(), shop.client())
+    await peer.client.greet()
+    assert await peer.client.ask(b"STARTTLS") == 220
+    await peer.client.say(await peer.last_flight())
+    for piece in (b"EHLO client.example\r\n", FROM, b"\r\nRCPT TO:<c@d.example>\r\nDATA\r\n", b"\r\nHi\r\n.\r\n"):
+        peer.tls.write(piece)
+    with pytest.raises(ssl.SSLWantReadError):
+        peer.tls.unwrap()
+    await peer.client.say(peer.outgoing.read() + b"ignored")
+    await peer.next_flight(b"queued as")
+    await peer.client.hear_all()
+    assert server.accepted[0][1].endswith(b"\r\nHi\r\n")
+
+
 async def test_the_closing_reply_is_sent_inside_tls(server: ServerRig, shop: CertificateFolder) -> None:
     client = await secured(server, shop)
     await client.greet()
@@ -573,10 +590,12 @@ def client_hello(shop: CertificateFolder, name: str) -> bytes:
     return records.read()
 
 
+@pytest.mark.parametrize("names", [[NAME], [NAME, "other.test"]])
 @pytest.mark.parametrize("cut", [1, 4, 100])
 async def test_a_server_name_beyond_ascii_is_answered_like_an_unknown_one(
-    server: ServerRig, shop: CertificateFolder, cut: int
+    server: ServerRig, shop: CertificateFolder, cut: int, names: list[str]
 ) -> None:
+    server.smtp.configure(server.smtp.settings, certificates=shop.read(*map(shop.files, names)))
     hello = client_hello(shop, "buecher.test").replace(b"buecher", "bücher".encode())
     client = await server.connect(listener=1)
     await client.say(hello[:cut])
