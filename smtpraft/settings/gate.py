@@ -34,6 +34,7 @@ class MailGate:
 
     def __init__(self, clock: Callable[[], float] = passed_s) -> None:
         self.view = GateView()
+        self._open_until = self.view.open_until
         self.reason = ""
         """Why the gate was closed. It may name files, so it is for operators only."""
         self.gives_mail_away = False
@@ -48,7 +49,7 @@ class MailGate:
     @property
     def is_open(self) -> bool:
         """True if the node may accept and deliver mail."""
-        return self.view.is_open(self._clock())
+        return self._clock() < self._open_until
 
     @property
     def is_unconfirmed(self) -> bool:
@@ -111,6 +112,7 @@ class MailGate:
 
     def _use(self, view: GateView) -> None:
         self.view = view
+        self._open_until = view.open_until
         is_timed = view.state is GateState.PAUSED and self._has_started and self._can_commit
         if not is_timed and self._timer is not None:
             self._timer.cancel()

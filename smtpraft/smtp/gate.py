@@ -40,9 +40,12 @@ class GateView(msgspec.Struct, array_like=True, frozen=True):
         """True unless the node runs from its files, and mail need not look at the gate."""
         return self.has_document or self.state is not GateState.OPEN
 
-    def is_open(self, now: float) -> bool:
-        """True if mail may pass at the monotonic time `now`."""
-        return self.state is GateState.OPEN and (not self.has_document or now < self.valid_until)
+    @property
+    def open_until(self) -> float:
+        """The monotonic time before which mail may pass."""
+        if self.state is not GateState.OPEN:
+            return -math.inf
+        return self.valid_until if self.has_document else math.inf
 
 
 class SessionGate:
@@ -51,6 +54,7 @@ class SessionGate:
     def __init__(self, clock: Callable[[], float], node_refusal: Callable[[], str]) -> None:
         """`node_refusal` returns the reply of a node without a majority or without disk space, else ""."""
         self.view = GateView()
+        self._open_until = self.view.open_until
         self._node_refusal = node_refusal
         self._clock = clock
         self._waiting: list[tuple[Callable[[None], None], bool]] = []
@@ -59,7 +63,7 @@ class SessionGate:
     @property
     def is_open(self) -> bool:
         """True if mail may pass."""
-        return self.view.is_open(self._clock())
+        return self._clock() < self._open_until
 
     @property
     def allows_login(self) -> bool:
@@ -72,11 +76,12 @@ class SessionGate:
 
     def holds(self, is_message: bool = False) -> bool:
         """True if a command, or a complete message, should wait."""
-        return self.view.state is not GateState.CLOSED and not self.is_open and (is_message or not self._node_refusal())
+        return not self.is_open and self.view.state is not GateState.CLOSED and (is_message or not self._node_refusal())
 
     def use(self, view: GateView) -> None:
         """Follow the node. Waiting sessions continue in the next pass of the loop."""
         self.view = view
+        self._open_until = view.open_until
         waiting, self._waiting = self._waiting, []
         for go_on, is_message in waiting:
             if self.holds(is_message):

@@ -20,9 +20,9 @@ class GateCheck(SmtpCheck):
         return "cluster"
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
-        if self._gate.holds(is_message=True):
-            return after_lookup(partial(self._gate.wait, is_message=True), self._verdict)
-        return self._verdict(None)
+        if self._gate.is_open:
+            return PASS
+        return after_lookup(partial(self._gate.wait, is_message=True), self._verdict)
 
     def _verdict(self, _: None) -> str:
         return PASS if self._gate.is_open else self._gate.refusal()
