@@ -1,4 +1,4 @@
-# Cython types for proposing.py. The pure-Python implementation does not use this file.
+# Cython types for forwarding.py. The pure-Python implementation does not use this file.
 
 import cython
 

@@ -31,8 +31,10 @@ cdef class Lane:
 
     @cython.locals(pending_bytes=Py_ssize_t, proposal=LaneProposal)
     cpdef bint submit(self, object command, object done, object predicted, object deadline_s) except -1
-    @cython.locals(payloads=list, proposal=LaneProposal)
-    cpdef list hand_out(self, object session, object done_below, double now, Py_ssize_t bytes_max)
+    @cython.locals(proposal=LaneProposal)
+    cpdef bint precedes(self, uint64_t seq) except -1
+    @cython.locals(proposal=LaneProposal)
+    cpdef bytes hand_out(self, object session, object done_below, double now)
     @cython.locals(entries=list, others=list, entry=tuple, certain=bint, now=double, proposal=LaneProposal)
     cpdef list committed(self, object span, object session)
 

@@ -140,17 +140,18 @@ class Lane:
         self._outbox.append(proposal)
         return True
 
-    def hand_out(self, session: int, done_below: int, now: float, bytes_max: int) -> list[bytes]:
-        """Dequeue the payloads to propose, oldest first, until their total size reaches `bytes_max`."""
-        payloads = []
-        for proposal in self._outbox:
-            if bytes_max <= 0:
-                break
-            proposal.handed_out_at = now
-            payloads.append(fill_command_header(proposal.payload, session, proposal.seq, done_below))
-            bytes_max -= len(proposal.payload)
-        del self._outbox[: len(payloads)]
-        return payloads
+    def precedes(self, seq: int) -> bool:
+        """True if a command that is older than `seq` is waiting to be sent to the leader."""
+        if not self._outbox:
+            return False
+        proposal = self._outbox[0]
+        return proposal.seq < seq
+
+    def hand_out(self, session: int, done_below: int, now: float) -> bytes:
+        """Dequeue the oldest command that is waiting to be sent, and return its payload."""
+        proposal = self._outbox.pop(0)
+        proposal.handed_out_at = now
+        return fill_command_header(proposal.payload, session, proposal.seq, done_below)
 
     def committed(self, span: bytes | memoryview, session: int) -> Sequence[tuple[int, int, bytes | None]]:
         """Reply to the fast-path commands in `span`, and return the other entries as `fastlog.proposed` does.

@@ -42,6 +42,7 @@ cdef class Proposals:
     cpdef done_below(self)
     @cython.locals(size_bytes=Py_ssize_t)
     cpdef list take(self, double now, object leading_term=*, bint in_company=*)
+    cdef _hand_out(self, object proposal, object done_below, double now)
     cdef bint _wants_session(self) except -1
     cdef bint _is_time(self) except -1
     cpdef bint has_work(self, double now) except -1

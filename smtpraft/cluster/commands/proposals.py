@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from smtpraft.cluster.base import entry_format
@@ -209,8 +210,6 @@ class Proposals:
         """
         if (pending_bytes := self.pending_bytes) and pending_bytes + len(command) > self._max_pending_bytes:
             raise NotReplicated(f"{pending_bytes} bytes of commands wait for a majority already")
-        if self.lane.has_some:
-            self._take_over()  # keep the order: `take` sends the fast path's commands last
         proposal = Proposal(
             command,
             self._clock(),
@@ -283,24 +282,28 @@ class Proposals:
         self._taken_at = now = max(now, math.nextafter(self._taken_at, math.inf))
         outbox = self._outbox
         done_below = self.done_below()
-        while outbox and size_bytes < PROPOSE_BATCH_BYTES:
-            proposal = outbox.popleft()
-            if proposal.seq not in self._by_seq:
-                continue
-            if proposal.cancelling:
-                payload = entry_format.encode_cancel(self.session, proposal.seq)
+        while size_bytes < PROPOSE_BATCH_BYTES:
+            if self.lane.precedes(outbox[0].seq if outbox else self._next_seq):
+                payload = self.lane.hand_out(self.session, done_below, now)
+            elif not outbox:
+                break
+            elif (proposal := outbox.popleft()).seq in self._by_seq:
+                payload = self._hand_out(proposal, done_below, now)
             else:
-                payload = entry_format.encode_command(self.session, proposal.seq, done_below, proposal.command)
-            proposal.handed_out = True
-            proposal.sent_at = now
+                continue
             payloads.append(payload)
             size_bytes += len(payload)
-        if self.lane.has_some:
-            payloads += self.lane.hand_out(self.session, done_below, now, PROPOSE_BATCH_BYTES - size_bytes)
         self.has_more = bool(outbox) or self.lane.has_some
         if self._mark_wanted:
             payloads.append(self._mark(now))
         return payloads
+
+    def _hand_out(self, proposal: Proposal, done_below: int, now: float) -> bytes:
+        proposal.handed_out = True
+        proposal.sent_at = now
+        if proposal.cancelling:
+            return entry_format.encode_cancel(self.session, proposal.seq)
+        return entry_format.encode_command(self.session, proposal.seq, done_below, proposal.command)
 
     def _mark(self, now: float) -> bytes:
         """Register a mark and return its payload, which must be sent after all earlier payloads."""
@@ -546,6 +549,7 @@ class Proposals:
             if not proposal.handed_out:
                 self._outbox.append(proposal)
         self._by_seq = dict(sorted(self._by_seq.items()))  # `done_below` relies on this order
+        self._outbox = deque(sorted(self._outbox, key=attrgetter("seq")))
 
     def _new_nonce(self) -> bytes:
         return (self._known + self._random_bytes(entry_format.NONCE_BYTES))[: entry_format.NONCE_BYTES]

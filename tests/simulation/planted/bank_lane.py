@@ -69,7 +69,7 @@ LANE: Final = (
     Bug(
         "the lane forgets that it has handed a command out",
         _LANE,
-        "            proposal.handed_out_at = now\n",
+        "        proposal.handed_out_at = now\n",
         "",
     ),
     Bug(

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 from collections.abc import Iterator
 
 import pytest
@@ -266,10 +267,22 @@ def test_commands_leave_in_the_order_of_their_calls_with_the_lane_too(with_lane:
     assert commands(with_lane.take(0.1)) == [(1, b"a"), (2, b"b"), (3, b"c")]
 
 
-def test_a_command_that_was_handed_out_stays_in_the_lane_when_another_is_proposed(with_lane: Proposals) -> None:
+@pytest.mark.parametrize("in_lane", list(itertools.product([True, False], repeat=3)))
+def test_commands_that_waited_for_long_leave_in_order_too(with_lane: Proposals, in_lane) -> None:
+    for command, takes_lane in zip((b"a", b"b", b"c"), in_lane, strict=True):
+        if takes_lane:
+            assert with_lane.propose_in_lane(command, lambda *_: None, 10.0, int)
+        else:
+            with_lane.propose(command, lambda *_: None, math.inf, 5.0)
+    with_lane.sweep(with_lane.first_began + 2.0)
+    assert not with_lane.lane
+    assert commands(with_lane.take(0.1)) == [(1, b"a"), (2, b"b"), (3, b"c")]
+
+
+def test_a_command_stays_in_the_lane_when_another_is_proposed(with_lane: Proposals) -> None:
     assert with_lane.propose_in_lane(b"a", lambda *_: None, 10.0, int)
-    with_lane.take(0.1)
     with_lane.propose(b"b", lambda *_: None, 10.0, 5.0)
+    with_lane.take(0.1)
     assert len(with_lane.lane) == 1
 
 
