@@ -50,13 +50,14 @@ class Config:
     as_reference: bool = False
     """Send exactly the messages that the reference implementation sends. Used by the scenario files.
 
-    Without this setting, six things differ from the reference:
+    Without this setting, seven things differ from the reference:
 
     - A candidate does not become leader before its own vote is on disk, even if the other votes suffice. Otherwise it
       could crash, win the same term again with another log, and create two entries with the same index and term.
     - Vote responses carry the commit index. Otherwise a membership change can be stuck for ever: the candidate does not
       know that its change is committed, and the nodes that do know, and have the longer log, may not lead.
     - Messages to one peer in one output are merged: consecutive appends, and acknowledgements that cover earlier ones.
+    - An append that only advances the commit index gets no response.
     - Lease reads check an actual lease. The reference trusts any leader, even one that was paused or has just
       transferred leadership.
     - If the requests of two pre-candidates cross, one withdraws. Otherwise both win the pre-vote and split the vote.

@@ -7,7 +7,7 @@ from smtpraft.consensus.raft cimport Raft
 from smtpraft.consensus.raftlog cimport RaftLog
 
 cpdef on_append(Raft raft, Message message)
-@cython.locals(raftlog=RaftLog, prev="unsigned long long", last="unsigned long long")
+@cython.locals(raftlog=RaftLog, prev="unsigned long long", last="unsigned long long", old_commit_index="unsigned long long")
 cpdef handle_append(Raft raft, Message message)
 @cython.locals(raftlog=RaftLog, first="unsigned long long")
 cdef unsigned long long _store(Raft raft, Message message) except? 0

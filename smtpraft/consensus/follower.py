@@ -56,7 +56,11 @@ def handle_append(raft: Raft, message: Message) -> None:
         )
         return
     last = _store(raft, message) if message.block else prev
+    old_commit_index = raftlog.commit_index
     raftlog.commit_to(min(message.commit, last))
+    if not message.block and raftlog.commit_index > old_commit_index and not raft.as_reference:
+        # The leader only announced a commit. If it also probed, it probes again after the next heartbeat.
+        return
     raft.acknowledge(message.sender, last)
 
 

@@ -128,9 +128,9 @@ cdef class FastReady:
         cdef const uint8_t *p = <const uint8_t *>PyBytes_AS_STRING(head)
         cdef Message message
         if kind == FRAME_APP:
-            if PyBytes_GET_SIZE(head) != fmt.APP_HEAD_BYTES or PyBytes_GET_SIZE(tail) < fmt.ENTRY_HEADER_BYTES:
+            if PyBytes_GET_SIZE(head) != fmt.APP_HEAD_BYTES or 0 < PyBytes_GET_SIZE(tail) < fmt.ENTRY_HEADER_BYTES:
                 return False
-            if load_u64(<const uint8_t *>PyBytes_AS_STRING(tail) + fmt.ENTRY_INDEX_AT) != load_u64(p + 16) + 1:
+            if tail and load_u64(<const uint8_t *>PyBytes_AS_STRING(tail) + fmt.ENTRY_INDEX_AT) != load_u64(p + 16) + 1:
                 return False
             message = new_message(APP, self.core.id, peer, load_u64(p))
             message.log_term = load_u64(p + 8)

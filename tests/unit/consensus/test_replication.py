@@ -40,6 +40,18 @@ def ranges(messages: list[Message]) -> list[tuple[int, int]]:
 # Committing.
 
 
+def test_a_commit_notice_gets_no_response_and_its_repeat_does() -> None:
+    """The repeat is the leader's probe, if the acknowledgement was lost."""
+    solo = Solo()
+    solo.append(1, [1, 1], prev_term=0, term=1)
+    assert [each.index for each in of_type(solo.settle(), APP_RESP)] == [2]
+    solo.append(3, [], prev_term=1, term=1, commit=2)
+    assert of_type(solo.settle(), APP_RESP) == []
+    assert solo.core.commit_index == 2
+    solo.append(3, [], prev_term=1, term=1, commit=2)
+    assert [each.index for each in of_type(solo.settle(), APP_RESP)] == [2]
+
+
 def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     """Raft §5.4.2, Figure 8 (c): it is on a majority and may still be overwritten."""
     solo = Solo(terms=[1, 2], hard_state=HardState(3, commit=1), max_append_bytes=0)

@@ -244,6 +244,11 @@ def is_quorum(membership: Membership, nodes: Iterable[NodeId]) -> bool:
     return all(2 * len(voters & there) > len(voters) for voters in (membership.incoming, membership.outgoing) if voters)
 
 
+def is_commit_notice(at: State, to: State, message: Message) -> bool:
+    """True if the append `message` has no entries and advanced the commit index, and so needs no response."""
+    return not message.block and to.commit_index > at.commit_index
+
+
 def pre_vote(at: State, to: State) -> None:
     """Check that starting a pre-vote leaves the node's term, vote and log unchanged."""
     require(at.role is not LEADER, "pre-vote", "a leader must not campaign")
@@ -409,6 +414,7 @@ ADDITIONS: Final = (
         "a follower's client waits one round trip and not two, where leader and follower are a majority",
         (tell_synced, commit_synced),
     ),
+    Addition("commit notices", "a response would tell the leader nothing; to Raft it is lost", (is_commit_notice,)),
     Addition("snapshots", "a compacted log cannot bring a member up to date (§7)", (handle_snapshot,)),
     Addition("batching", "one message and one sync serve many entries", (take, confirm)),
     Addition(

@@ -322,6 +322,8 @@ class SpecifiedNode(RawNode):
     def _appended(self, at: State, to: State, message: Message, taken: AppendResult | None) -> None:
         specification.handle_append_entries_request(at, to, message, taken)
         self._promised_at = self.ticks
+        if specification.is_commit_notice(at, to, message):
+            return
         answers = self.raft.after_append
         require(bool(answers) and answers[-1].to == message.sender, "HandleAppendEntriesRequest", "no answer")
         answer = answers[-1]
