@@ -1,4 +1,4 @@
-"""Thread pools that start all their threads up front.
+"""Thread pools that start all their threads up front, and a way for compiled code to let other threads run.
 
 The standard library's pool starts a thread when work is submitted. If the system has run out of threads by then,
 `submit` raises, which would stop the node.
@@ -25,3 +25,10 @@ def started_pool(count: int, name: str) -> ThreadPoolExecutor:
         raise
     met.wait()
     return pool
+
+
+def offer_gil() -> None:
+    """Hand the GIL to a thread that has waited for the switch interval, if there is one.
+
+    The interpreter does that at the start of each Python function. Compiled code does not, so its loops call this.
+    """

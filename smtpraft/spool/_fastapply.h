@@ -6,9 +6,6 @@
 #ifndef SMTPRAFT_FASTAPPLY_H
 #define SMTPRAFT_FASTAPPLY_H
 
-#include <time.h>
-#include <unistd.h>
-
 #include "../_fastlog.h"
 
 typedef struct {
@@ -132,12 +129,6 @@ static PyObject *delivered_json(const Text *address, uint64_t at_ms, const Text 
     PUT(reply->at, reply->size);
     PUT_LITERAL(end);
     return text;
-}
-
-static uint64_t now_ns(void) {
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return (uint64_t)now.tv_sec * 1000000000u + (uint64_t)now.tv_nsec;
 }
 
 #endif

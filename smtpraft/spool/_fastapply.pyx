@@ -28,6 +28,7 @@ import hashlib
 import msgspec
 
 from smtpraft.cluster.base.machine import Command
+from smtpraft.runtime.threads import offer_gil
 from smtpraft.spool.history_journal import JournalRecord
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import DsnRequest, Provenance, Recipient, RecipientState
@@ -47,8 +48,6 @@ cdef extern from "_fastapply.h" nogil:
     const uint8_t *array_at(const uint8_t *, const uint8_t *, uint64_t *)
     const uint8_t *fields_at(const uint8_t *, const uint8_t *, uint64_t)
     const uint8_t *text_at(const uint8_t *, const uint8_t *, Text *)
-    uint64_t now_ns()
-    int usleep(unsigned int)
 
 cdef extern from "_fastapply.h":
     object string(const Text *)
@@ -64,15 +63,14 @@ cdef enum:
     BOOL_TRUE = 0xC3
     SHORT_BINARY = 0xC4
     SESSIONS_MAX = 16
-    YIELD_INTERVAL = 16            # commands between two readings of the clock
-    HELD_NS_MAX = 250000     # the longest that the event loop, and so a heartbeat, waits for the GIL
+    YIELD_INTERVAL = 16  # commands between two offers of the GIL, for which a heartbeat may be waiting
 
 cdef enum State:
     LIVE = 0
     ENDED = 1    # delivered here; `Queue` never saw it
     HANDED = 2   # handed over to `Queue`
 
-cdef struct Span:    # a part of a header; empty if the message has no such field
+cdef struct Span:    # encoded entries, or a part of a header; empty if the message has no such field
     const uint8_t *at
     Py_ssize_t size
 
@@ -112,7 +110,7 @@ cdef struct Outcome:
     const uint8_t *results
 
 cdef struct Place:
-    uint32_t at      # the offset of a record in its block
+    const uint8_t *record
     int slot
 
 
@@ -267,12 +265,28 @@ cdef inline const uint8_t *read_result(Result *result, const uint8_t *at, const 
     return at
 
 
+cdef bytes locate(block, Span *span):
+    """Point `span` at the bytes of `block`, without copying if possible, and return the object that owns them.
+
+    A memoryview's buffer is released at once: the reference to its `bytes` keeps the memory.
+    """
+    cdef Py_buffer buffer
+    if not isinstance(block, bytes):
+        if type(block) is memoryview and type(block.obj) is bytes and block.c_contiguous:
+            PyObject_GetBuffer(block, &buffer, PyBUF_SIMPLE)
+            span.at, span.size = <const uint8_t *>buffer.buf, buffer.len
+            PyBuffer_Release(&buffer)
+            return block.obj
+        block = bytes(block)
+    span.at, span.size = <const uint8_t *>PyBytes_AS_STRING(block), len(block)
+    return block
+
+
 @cython.final
 cdef class Run:
     """Consecutive encoded commands. Each is to be applied: its session is open, and its seq is not a duplicate."""
 
-    cdef bytes block      # keeps the memory at `base` alive
-    cdef const uint8_t *base
+    cdef list blocks                   # keep the memory of the records alive
     cdef Place *places
     cdef Py_ssize_t room
     cdef readonly Py_ssize_t count
@@ -286,23 +300,40 @@ cdef class Run:
     def __dealloc__(self):
         free(self.places)
 
-    cdef Py_ssize_t hold(self, block) except -1:
-        """Keep a reference to the bytes of `block`, without copying if possible, and return their length.
-
-        A memoryview's buffer is released at once: the reference to its `bytes` keeps the memory.
-        """
-        cdef Py_buffer buffer
-        if not isinstance(block, bytes):
-            if type(block) is memoryview and type(block.obj) is bytes and block.c_contiguous:
-                PyObject_GetBuffer(block, &buffer, PyBUF_SIMPLE)
-                self.base = <const uint8_t *>buffer.buf
-                PyBuffer_Release(&buffer)
-                self.block = block.obj
-                return block.nbytes
-            block = bytes(block)
-        self.block = block
-        self.base = <const uint8_t *>PyBytes_AS_STRING(block)
-        return len(block)
+    cdef Py_ssize_t take(self, block, open_sessions) except -1:
+        """Add the commands at the start of `block` that are to be applied, and return their size in bytes."""
+        cdef Span span
+        self.blocks.append(locate(block, &span))
+        cdef const uint8_t *p = span.at
+        cdef const uint8_t *stop = p + span.size
+        cdef const uint8_t *data
+        cdef uint64_t size, number, done_below
+        cdef int slot
+        while stop - p >= COMMAND_AT + fmt.PREFIX_BYTES:
+            size = load_u32(p + fmt.ENTRY_SIZE_AT)
+            data = p + fmt.ENTRY_HEADER_BYTES
+            if size < COMMAND_AT + fmt.PREFIX_BYTES or size > <uint64_t>(stop - p):
+                break
+            if p[fmt.ENTRY_KIND_AT] != fmt.ENTRY_NORMAL or data[0] != fmt.COMMAND_TAG:
+                break
+            slot = self.slot_of(load_u64(data + fmt.COMMAND_SESSION_AT), open_sessions)
+            if slot < 0:
+                break
+            number = load_u64(data + fmt.COMMAND_SEQ_AT)
+            done = <set>(<tuple>self.slots[slot])[1]
+            if number < self.below[slot] or PySet_Contains(done, number):
+                break
+            self.add(p, slot)
+            PySet_Add(done, number)
+            done_below = load_u64(data + fmt.COMMAND_DONE_BELOW_AT)
+            if done_below > self.below[slot]:
+                self.below[slot] = done_below
+            self.index = load_u64(p + fmt.ENTRY_INDEX_AT)
+            self.stamp = load_u64(p + fmt.ENTRY_STAMP_AT)
+            p += size
+            if self.count % (16 * YIELD_INTERVAL) == 0:  # taking a command costs much less than applying it
+                offer_gil()
+        return p - span.at
 
     cdef int slot_of(self, uint64_t session, open_sessions) except -2:
         """Return the slot of a session in this run; -1 if the session is not open, or all slots are taken."""
@@ -318,7 +349,7 @@ cdef class Run:
         self.slots.append((found, found.done))
         return count
 
-    cdef int add(self, uint32_t at, int slot) except -1:
+    cdef int add(self, const uint8_t *record, int slot) except -1:
         cdef Place *places
         if self.count == self.room:
             self.room = self.room * 2 or 32
@@ -326,7 +357,7 @@ cdef class Run:
             if places == NULL:
                 raise MemoryError
             self.places = places
-        self.places[self.count].at = at
+        self.places[self.count].record = record
         self.places[self.count].slot = slot
         self.count += 1
         return 0
@@ -335,7 +366,7 @@ cdef class Run:
         """Return (command, session, seq) for the command at `place`, decoded as by `Sessions.admit_command`."""
         if not 0 <= place < self.count:
             raise IndexError(place)
-        cdef const uint8_t *p = self.base + self.places[place].at
+        cdef const uint8_t *p = self.places[place].record
         cdef const uint8_t *data = p + COMMAND_AT
         cdef Py_ssize_t size = load_u32(p + fmt.ENTRY_SIZE_AT) - COMMAND_AT
         node = self.slots[self.places[place].slot][0].node
@@ -358,8 +389,6 @@ cdef class Ledger:
     cdef uint64_t base
     cdef Outcome *outcomes
     cdef bint is_full                     # the current command has the version with all fields
-    cdef bint yields_gil
-    cdef uint64_t held_since
     cdef object own_node
     cdef list nodes
     cdef dict done
@@ -375,9 +404,8 @@ cdef class Ledger:
     cdef readonly uint64_t accepted
     cdef readonly uint64_t delivered
 
-    def __init__(self, node, *, yields_gil=True):
+    def __init__(self, node):
         self.own_node = node
-        self.yields_gil = yields_gil
         self.nodes = []
         self.outcomes = <Outcome *>realloc(self.outcomes, fmt.OUTCOMES_MAX * sizeof(Outcome))
         if self.outcomes == NULL:
@@ -389,52 +417,21 @@ cdef class Ledger:
         free(self.by_index)
         free(self.outcomes)
 
-    cdef int yield_gil(self) except -1:
-        """Yield the GIL if this thread has held it for long. It sleeps, so that a waiting thread has time to wake."""
-        if self.yields_gil and now_ns() - self.held_since >= HELD_NS_MAX:
-            with nogil:
-                usleep(1)
-            self.held_since = now_ns()
-        return 0
+    def read(self, spans, sessions):
+        """Remove the leading commands that are to be applied from the deque `spans`, and record them in `sessions`.
 
-    def read(self, block, Py_ssize_t start, sessions):
-        """Collect the consecutive commands at offset `start` that are to be applied, and record them in `sessions`.
-
-        Returns (run, offset of the next entry), or None if there is no such command at `start`. `block` must consist
-        of verified entries.
+        Returns their run, or None if the first entry is no such command. `spans` must consist of verified entries.
         """
         cdef Run run = Run.__new__(Run)
-        cdef Py_ssize_t length = run.hold(block)
-        cdef const uint8_t *p = run.base + start
-        cdef const uint8_t *stop = run.base + length
-        cdef const uint8_t *data
-        cdef uint64_t size, number, done_below
+        cdef Py_ssize_t taken_bytes
         cdef int slot
-        run.slots = []
-        if not 0 <= start <= length or length > 0xFFFFFFFF:
-            return None
-        while stop - p >= COMMAND_AT + fmt.PREFIX_BYTES:
-            size = load_u32(p + fmt.ENTRY_SIZE_AT)
-            data = p + fmt.ENTRY_HEADER_BYTES
-            if size < COMMAND_AT + fmt.PREFIX_BYTES or size > <uint64_t>(stop - p):
+        run.slots, run.blocks = [], []
+        while spans:
+            block = spans.popleft()
+            taken_bytes = run.take(block, sessions)
+            if taken_bytes < len(block):
+                spans.appendleft(memoryview(block)[taken_bytes:])
                 break
-            if p[fmt.ENTRY_KIND_AT] != fmt.ENTRY_NORMAL or data[0] != fmt.COMMAND_TAG:
-                break
-            slot = run.slot_of(load_u64(data + fmt.COMMAND_SESSION_AT), sessions)
-            if slot < 0:
-                break
-            number = load_u64(data + fmt.COMMAND_SEQ_AT)
-            done = <set>(<tuple>run.slots[slot])[1]
-            if number < run.below[slot] or PySet_Contains(done, number):
-                break
-            run.add(<uint32_t>(p - run.base), slot)
-            PySet_Add(done, number)
-            done_below = load_u64(data + fmt.COMMAND_DONE_BELOW_AT)
-            if done_below > run.below[slot]:
-                run.below[slot] = done_below
-            run.index = load_u64(p + fmt.ENTRY_INDEX_AT)
-            run.stamp = load_u64(p + fmt.ENTRY_STAMP_AT)
-            p += size
         if not run.count:
             return None
         for slot in range(len(run.slots)):
@@ -442,20 +439,18 @@ cdef class Ledger:
             if run.below[slot] > session.done_below:
                 sessions.forget_below(session, run.below[slot])
         run.level = sessions.machine_level
-        self.yield_gil()
-        return run, p - run.base
+        return run
 
     @staticmethod
     def is_urgent(block):
         """True if `block` has a command other than incoming mail and delivery outcomes.
 
         These are mostly operator commands: the node that delivers a message must learn soon that it is held or deleted.
-
         """
-        cdef Run run = Run.__new__(Run)
-        cdef Py_ssize_t length = run.hold(block)
-        cdef const uint8_t *p = run.base
-        cdef const uint8_t *stop = p + length
+        cdef Span span
+        cdef bytes _owner = locate(block, &span)
+        cdef const uint8_t *p = span.at
+        cdef const uint8_t *stop = p + span.size
         cdef uint64_t size
         while stop - p > fmt.ENTRY_HEADER_BYTES:
             size = load_u32(p + fmt.ENTRY_SIZE_AT)
@@ -555,7 +550,7 @@ cdef class Ledger:
             nodes[slot] = self.node_place(node)
             own[slot] = node == self.own_node
         while 0 <= place < run.count:
-            p = run.base + run.places[place].at
+            p = run.places[place].record
             end = p + load_u32(p + fmt.ENTRY_SIZE_AT)
             head = p + COMMAND_AT
             version, header_bytes = head[fmt.PREFIX_VERSION_AT], load_u32(head + fmt.PREFIX_HEADER_SIZE_AT)
@@ -580,7 +575,7 @@ cdef class Ledger:
                 mine.append((run.sessions[slot], seq_of(p), answer))
             place += 1
             if place % YIELD_INTERVAL == 0:
-                self.yield_gil()
+                offer_gil()
         return place
 
     cdef object accept(
@@ -633,7 +628,7 @@ cdef class Ledger:
 
     cdef object record(self, Run run, Py_ssize_t command, int node, bint own, record_others):
         """Like `Queue._record`. Return None to decline, unless all outcomes are deliveries, and some have a row."""
-        cdef const uint8_t *p = run.base + run.places[command].at
+        cdef const uint8_t *p = run.places[command].record
         cdef const uint8_t *start = p + COMMAND_AT + fmt.PREFIX_BYTES
         cdef const uint8_t *end = p + load_u32(p + fmt.ENTRY_SIZE_AT)
         cdef uint64_t count = 0, place, index = load_u64(p + fmt.ENTRY_INDEX_AT)
@@ -754,7 +749,7 @@ cdef class Ledger:
                 if self.rows[row].state == LIVE:
                     found.append(self.message(&self.rows[row]))
                     if len(found) % YIELD_INTERVAL == 0:
-                        self.yield_gil()
+                        offer_gil()
             return found
         for number in numbers:
             row = self.row_of(number)

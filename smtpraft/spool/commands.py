@@ -629,7 +629,7 @@ def _result_headers(
     """Return the outcome's results, and the oldest version of an outcome that can hold them."""
     if not outcome.results:
         raise ValueError(f"an outcome for {outcome.message} without results")
-    kind = FullOutcomeHeader if names_servers else OutcomeHeader
+    kind: type[OutcomeHeader] = FullOutcomeHeader if names_servers else OutcomeHeader
     results: list[Any] = []
     for result in outcome.results:
         if result.state in _NO_RESULTS:

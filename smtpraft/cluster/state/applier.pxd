@@ -29,7 +29,7 @@ cdef class Applier:
 
     cpdef submit(self, Batch batch, bint urgent=*)
     cpdef hurry_old(self, double now)
-    @cython.locals(at=Py_ssize_t, end=Py_ssize_t, count=Py_ssize_t)
-    cdef Py_ssize_t _admit(self, object span, list items, list own, object result) except -1
+    @cython.locals(at=Py_ssize_t, count=Py_ssize_t)
+    cdef Py_ssize_t _admit(self, object spans, list items, list own, object result) except -1
     @cython.locals(before=Py_ssize_t)
     cdef Py_ssize_t _admit_each(self, object entries, list items, list own, object result) except -1

@@ -108,7 +108,7 @@ LANE: Final = (
     ),
     # The ledger.
     Bug("the fast applier applies a repeat", _LEDGER, " or PySet_Contains(done, number):", ":"),
-    Bug("the fast applier applies a repeat that is long done", _LEDGER, "if number < run.below[slot] or ", "if "),
+    Bug("the fast applier applies a repeat that is long done", _LEDGER, "if number < self.below[slot] or ", "if "),
     Bug(
         "the fast applier records a delivery for the newest message",
         _LEDGER,

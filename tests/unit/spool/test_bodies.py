@@ -120,6 +120,15 @@ def test_an_abandoned_upload_expires(bench: AppliedSpool) -> None:
     assert tie(bench, 8, 1, 3) == message_id(3)
 
 
+def test_each_abandoned_upload_expires_at_its_own_time(bench: AppliedSpool) -> None:
+    rows = []
+    for upload, minutes in enumerate((0, 6, 12, 15, 17, 40), 1):
+        bench.journal.stamp = START_MS + minutes * 60 * 1000
+        chunk(bench, upload, 0, b"one")
+        rows.append(chunk_rows(bench))
+    assert rows == [1, 2, 2, 3, 3, 1]
+
+
 def test_the_chunks_of_an_accepted_message_stay(bench: AppliedSpool) -> None:
     chunk(bench, 7, 0, b"one")
     tie(bench, 7, 1, 3)

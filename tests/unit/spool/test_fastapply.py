@@ -6,8 +6,9 @@ alone, entry by entry; two others in the same random transactions, with and with
 
 import gc
 import random
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from itertools import batched
 from pathlib import Path
 from typing import Final
 
@@ -248,9 +249,10 @@ class Node:
         self.start(summon)
 
     def apply(self, blocks: Sequence[bytes]) -> None:
-        """Apply blocks of one entry each, in one transaction."""
+        """Apply blocks of one entry each, in one transaction. They come in spans of one to four entries."""
         first, self.index = self.index + 1, self.index + len(blocks)
-        self.applier.submit(Batch(first, self.index, sum(map(len, blocks)), [memoryview(b"".join(blocks))]))
+        spans = [memoryview(b"".join(some)) for some in batched(blocks, 1 + first % 4, strict=False)]
+        self.applier.submit(Batch(first, self.index, sum(map(len, blocks)), spans))
         assert self.applier.work()
 
 
@@ -443,7 +445,7 @@ def test_a_run_and_its_source_can_be_garbage_collected_together(tmp_path: Path) 
     for number in range(200):
         command = entry_format.encode_command(writer.sessions[A], 1 + number, 0, commands.encode_accept(PLAIN, [b"x"]))
         block = memoryview(fastlog.encode_entries(3, 10 + number, START_MS, fastlog.ENTRY_NORMAL, [command]))
-        found = read(block, 0, node.applier._sessions)
+        found = read(deque([block]), node.applier._sessions)
         assert found is not None
         circle: list[object] = [block, found]
         circle.append(circle)
