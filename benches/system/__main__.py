@@ -2,13 +2,27 @@
 
 import argparse
 import shutil
+import subprocess
 import sys
+import tempfile
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benches.system import budget, builds, bulk, connections, debian, document, peers, slow_servers, tls
+from benches.system import (
+    budget,
+    builds,
+    bulk,
+    connections,
+    debian,
+    document,
+    launcher,
+    peers,
+    saved,
+    slow_servers,
+    tls,
+)
 from benches.system.document import FIGURES
 from benches.system.features import suite as features
 from benches.system.features.cases import FEATURES
@@ -45,7 +59,8 @@ ALL: Final = {
     **SUITES,
 }
 _TABLES: Final = (
-    *(tables.beside_postfix, tables.headlines, tables.keyed, tables.modelled, tables.by_cores, tables.model_check),
+    *(tables.beside_postfix, tables.headlines, tables.waits, tables.costs, tables.keyed),
+    *(tables.modelled, tables.by_cores, tables.model_check),
     *(tables.against_before, tables.cpu_against_before, tables.cpu_beside_control),
     features.table,
 )
@@ -57,6 +72,8 @@ def main() -> int:
     if arguments.install:
         debian.install([package for program, package in realmail.PACKAGES.items() if shutil.which(program) is None])
         return 0
+    if arguments.python and not launcher.is_running(arguments.python.absolute()):
+        return _run_on(arguments.python.absolute(), arguments.against)
     try:
         figures = shown = kept.read(arguments.read) if arguments.read else _measure(arguments)
     except CommandError as error:
@@ -64,7 +81,7 @@ def main() -> int:
         return int(error.status)
     if arguments.output and not arguments.read:
         if arguments.output.exists() and arguments.only:
-            figures = _merged(kept.read(arguments.output), figures)
+            figures = saved.merged(kept.read(arguments.output), figures)
         figures.dump(arguments.output)
     if arguments.write_out != "json":
         _print_tables(shown, arguments.write_out)
@@ -72,6 +89,16 @@ def main() -> int:
     if arguments.write:
         document.write(arguments.write, figures, [check_target(row, figures) for row in rows()])
     return status
+
+
+def _run_on(python: Path, against: Path | None) -> int:
+    """Run this command again, with the modules of this build and of `against` on another interpreter."""
+    with tempfile.TemporaryDirectory(prefix="smtpraft-python-") as place:
+        program = launcher.on_python(builds.THIS_BUILD, python, Path(place, "smtpraft"))
+        command = [program.with_name("python"), "-m", "benches.system", *sys.argv[1:]]
+        if against:
+            command.append(f"--against={launcher.on_python(against, python, Path(place, 'before'))}")
+        return subprocess.run(command, check=False).returncode
 
 
 def _measure(arguments: argparse.Namespace) -> kept.Figures:
@@ -86,7 +113,9 @@ def _measure(arguments: argparse.Namespace) -> kept.Figures:
         "features": partial(features.measure, names=chosen_features),
     }
     suites = choose(",".join(names), ALL | compared)
+    commit = saved.commit()
     figures = run(suites, rounds=arguments.rounds, quick=arguments.quick)
+    figures.facts["commit"] = commit
     figures.facts["command"] = " ".join(["python -m benches.system", *sys.argv[1:]])
     return figures
 
@@ -105,16 +134,6 @@ def _print_tables(figures: kept.Figures, style: str) -> None:
             print()
 
 
-def _merged(old: kept.Figures, new: kept.Figures) -> kept.Figures:
-    """Return `old` with the figures that were measured again replaced by those of `new`."""
-    reasons = {
-        name: reason for name, reason in new.reasons.items() if not any(key.startswith(name) for key in old.values)
-    }
-    return kept.Figures(
-        old.facts | new.facts, old.values | new.values, old.shapes | new.shapes, reasons, old.warnings + new.warnings
-    )
-
-
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benches.system", description=__doc__)
     parser.add_argument(
@@ -128,6 +147,9 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument(
         "--control", action="store_true", help="real runs a second cluster of --against, in place of Postfix"
+    )
+    parser.add_argument(
+        "--python", type=Path, help="run all builds on this interpreter, such as the package's /usr/bin/smtpraft-python"
     )
     parser.add_argument("--rounds", type=int, default=5, help="rounds per comparison (default: 5)")
     parser.add_argument("--quick", action="store_true", help="a smoke test; the figures are not judged")
@@ -143,6 +165,8 @@ def _arguments() -> argparse.Namespace:
         parser.error("--rounds: at least 1")
     if arguments.control and not arguments.against:
         parser.error("--control needs --against")
+    if arguments.python and shutil.which(arguments.python.absolute()) is None:
+        parser.error(f"--python: {arguments.python} is not an executable")
     if arguments.against:
         if (program := shutil.which(arguments.against)) is None:
             parser.error(f"--against: {arguments.against} is not an executable")

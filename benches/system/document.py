@@ -5,11 +5,12 @@ python -m benches.system --read benches/figures.json --write docs/performance.md
 
 import re
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benches.system import budget
+from benches.system import budget, saved
 from benches.system.realmail import tables
 from smtpraft.tools.bench import svg
 from smtpraft.tools.bench.figures import Figures, spread
@@ -32,6 +33,7 @@ _MAIL_CASES: Final = {
     "4k.10.anew": "4 KB, 10 at a time, a session each",
     "100k.10": "100 KB, 10 sessions",
 }
+_BESIDE_RATE: Final = ("cores busy (%)", "p50 (ms)", "p99 (ms)", "CPU of all processes (µs)")
 _MACHINE: Final = ("cpus", "memory", "python", "Postfix")
 _SUMMARY: Final = {
     "failover.wait_ms": ("from `kill -9` of the leader to the next `250`", "{:.0f} ms"),
@@ -53,7 +55,7 @@ def write(page: Path, figures: Figures, verdicts: Sequence[TargetResult]) -> Non
     for name, part in parts(figures, verdicts).items():
         if part:
             fill(page, name, part)
-    if (speed := markdown(tables.speed(figures))) and _marked(page, "speed"):
+    if (speed := speed_table(figures)) and _marked(page, "speed"):
         fill(page, "speed", speed)
     folder = (_marked(page, "peers") or [page])[0].parent / "pictures"
     folder.mkdir(exist_ok=True)
@@ -91,25 +93,45 @@ def put(text: str, name: str, part: str) -> str:
 
 def parts(figures: Figures, verdicts: Sequence[TargetResult]) -> dict[str, str]:
     """Return the Markdown for each marker name; "" where nothing was measured."""
+    of_builds: dict[str, Callable[[Figures], str]] = {
+        "summary": _summary,
+        "targets": partial(_targets, verdicts),
+        "headlines": lambda some: markdown(tables.headlines(some)),
+        "waits": lambda some: markdown(tables.waits(some)),
+        "costs": lambda some: markdown(tables.costs(some)),
+        "keyed": lambda some: markdown(tables.keyed(some)),
+        "real": lambda some: markdown(tables.beside_postfix(some)),
+        "peers": _peers,
+        "tls": _tls,
+        "logs": _logs,
+        "grids": _grids,
+        "budget": _budget,
+        "floor": _floor,
+    }
     return {
+        **{name: _for_each_build(figures, table) for name, table in of_builds.items()},
         "machine": _machine(figures),
-        "summary": _summary(figures),
         "conditions": _conditions(figures),
-        "targets": _targets(verdicts),
-        "headlines": markdown(tables.headlines(figures)),
-        "keyed": markdown(tables.keyed(figures)),
         "cores": markdown(tables.by_cores(figures)),
         "capacity": markdown(tables.capacity(figures)),
         "model": markdown(tables.modelled(figures)),
         "model-check": markdown(tables.model_check(figures)),
-        "real": markdown(tables.beside_postfix(figures)),
-        "peers": _peers(figures),
-        "tls": _tls(figures),
-        "logs": _logs(figures),
-        "grids": _grids(figures),
-        "budget": _budget(figures),
-        "floor": _floor(figures),
     }
+
+
+def speed_table(figures: Figures) -> str:
+    """Return the README's table as Markdown."""
+    return _for_each_build(figures, lambda some: markdown(tables.speed(some)))
+
+
+def _for_each_build(figures: Figures, table: Callable[[Figures], str]) -> str:
+    """Return `table` once for each build that has rows in it, below a line that names the build."""
+    texts = {build: table(some) for build, some in saved.by_build(figures).items()}
+    return "\n".join(
+        f"{'An earlier build' if build in figures.earlier else 'The build'}: {build}.\n\n{text}"
+        for build, text in texts.items()
+        if text
+    )
 
 
 def pictures(figures: Figures) -> dict[str, str]:
@@ -177,7 +199,7 @@ def _conditions(figures: Figures) -> str:
     return f"`{figures.facts.get('command', '')}`\n\n" + "\n".join([*facts, *warnings])
 
 
-def _targets(verdicts: Sequence[TargetResult]) -> str:
+def _targets(verdicts: Sequence[TargetResult], figures: Figures) -> str:
     rows = [
         (
             verdict.row.what,
@@ -187,7 +209,7 @@ def _targets(verdicts: Sequence[TargetResult]) -> str:
             ("yes" if verdict.word == "PASS" else "**no**") + (", and beyond" * verdict.stretched),
         )
         for verdict in verdicts
-        if verdict.value is not None
+        if verdict.value is not None and verdict.row.figure in figures.values
     ]
     return _table(("what", "measured", "target", "stretch", "reached"), rows) if rows else ""
 
@@ -212,10 +234,10 @@ _TLS_CASES: Final = {
 def _tls(figures: Figures) -> str:
     rows = []
     for case, label in _TLS_CASES.items():
-        rates = [figures.values.get(f"{name}.{case}.rate") for name in ("smtpraft", "postfix")]
-        if any(rates):
-            rows.append((label, *(spread(values, 0) if values else "" for values in rates)))
-    return _table(("messages/s", "smtpraft", "Postfix"), rows) if rows else ""
+        names = (f"{name}.{case}.{part}" for part in ("rate", "busy_percent") for name in ("smtpraft", "postfix"))
+        if any(cells := [_cell(figures, name, 0) for name in names]):
+            rows.append((label, *cells))
+    return _table(("messages/s", "smtpraft", "Postfix", "cores busy (%): smtpraft", "Postfix"), rows) if rows else ""
 
 
 def _peers(figures: Figures) -> str:
@@ -229,11 +251,9 @@ def _peers(figures: Figures) -> str:
                 label = ""
     for part, label in _RELAYS.items():
         for name, system in list(_SYSTEMS.items())[:2]:
-            if values := figures.values.get(f"{name}.{part}.4k.100.rate"):
-                cpu = figures.values[f"{name}.{part}.4k.100.cpu_us"]
-                rows.append((label, system, spread(values, 0), "", "", spread(cpu, 0), ""))
-    columns = ("", "", "messages/s", "p50 (ms)", "p99 (ms)", "CPU of all processes (µs)", tables.PER_MACHINE)
-    return _table(columns, rows) if rows else ""
+            if figures.median(f"{name}.{part}.4k.100.rate"):
+                rows.append((label, system, *_spreads(figures, f"{name}.{part}.4k.100"), ""))
+    return _table(("", "", "messages/s", *_BESIDE_RATE, tables.PER_MACHINE), rows) if rows else ""
 
 
 def _logs(figures: Figures) -> str:
@@ -243,16 +263,18 @@ def _logs(figures: Figures) -> str:
             prefix = f"{name}.log.256.{clients}"
             if figures.median(f"{prefix}.rate"):
                 rows.append((f"{clients}", system, *_spreads(figures, prefix)))
-    return (
-        _table(("clients", "", "writes/s", "p50 (ms)", "p99 (ms)", "CPU of all processes (µs)"), rows) if rows else ""
-    )
+    return _table(("clients", "", "writes/s", *_BESIDE_RATE), rows) if rows else ""
 
 
 def _spreads(figures: Figures, prefix: str) -> tuple[str, ...]:
     return tuple(
-        spread(figures.values[f"{prefix}.{part}"], digits)
-        for part, digits in (("rate", 0), ("p50_ms", 2), ("p99_ms", 2), ("cpu_us", 0))
+        _cell(figures, f"{prefix}.{part}", digits)
+        for part, digits in (("rate", 0), ("busy_percent", 0), ("p50_ms", 2), ("p99_ms", 2), ("cpu_us", 0))
     )
+
+
+def _cell(figures: Figures, name: str, digits: int) -> str:
+    return spread(values, digits) if (values := figures.values.get(name)) else ""
 
 
 def _grids(figures: Figures) -> str:

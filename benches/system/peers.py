@@ -13,6 +13,7 @@ from smtpraft.tools.bench import load, logwrites, mail
 from smtpraft.tools.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
 from smtpraft.tools.bench.logcluster import LogCluster
 from smtpraft.tools.bench.mail import SIZES, Case
+from smtpraft.tools.bench.processes import CoreMeter
 from smtpraft.tools.bench.suite import BenchPlan, Target
 
 ONE, TEN, HUNDRED = Case("4k", 1), Case("4k", 10), Case("4k", 100)
@@ -65,15 +66,22 @@ def mail_beside_peers(plan: BenchPlan) -> None:
 def relayed(plan: BenchPlan, key: str, target: Target, *, record: bool = True) -> None:
     """Measure the rate of relaying to the sink, from the first submission until the queue is empty."""
     before = sum(target.cpu_s().values())
+    cores = CoreMeter()
     began = time.monotonic()
     found = load.send_mail(target.ports(), target.recipient, 100, SIZES["4k"], seconds=plan.seconds(RELAYED_S))
     target.wait_delivered()
     seconds = time.monotonic() - began
     if record:
-        plan.figures.add(f"{key}.rate", found.count / seconds)
+        record_rate(plan, key, found.count / seconds, cores.busy_percent())
         plan.figures.add(f"{key}.cpu_us", (sum(target.cpu_s().values()) - before) / found.count * 1e6)
-        plan.progress(f"{key:28} {found.count / seconds:7.0f}/s")
     os.sync()
+
+
+def record_rate(plan: BenchPlan, key: str, rate: float, busy_percent: float) -> None:
+    """Record and show a rate, and how busy the cores were at it."""
+    plan.figures.add(f"{key}.rate", rate)
+    plan.figures.add(f"{key}.busy_percent", busy_percent)
+    plan.progress(f"{key:36} {rate:7.0f}/s  cores {busy_percent:3.0f} % busy")
 
 
 def _beside_smtp_source(plan: BenchPlan, target: Target) -> None:

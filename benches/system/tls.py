@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from typing import Final
 
 from benches.system import postfix
-from benches.system.peers import relayed
+from benches.system.peers import record_rate, relayed
 from benches.system.postfix import Postfix, PostfixTarget
 from benches.system.tlsload import Load, certificate, rate, tls_group, trusting_all
 from smtpraft.runtime.ports import free_ports
@@ -57,9 +57,7 @@ def relay_inside_tls(plan: BenchPlan) -> None:
 def _relayed_from_tls(plan: BenchPlan, name: str, target: Target) -> None:
     """Like `relayed`, but the clients use TLS. Their handshakes are not timed."""
     load = Load(target.ports(), target.recipient, SIZE_BYTES, trusting_all(), anew=False)
-    found = rate(load, KEPT, plan.seconds(CLIENTS_S), target.wait_delivered)
-    plan.figures.add(f"{name}.rate", found)
-    plan.progress(f"{name:36} {found:7.0f}/s")
+    record_rate(plan, name, *rate(load, KEPT, plan.seconds(CLIENTS_S), target.wait_delivered))
     os.sync()
 
 
@@ -97,7 +95,6 @@ def clients_inside_tls(plan: BenchPlan) -> None:
                 found = rate(load, RECONNECTING if anew else KEPT, plan.seconds(CLIENTS_S))
                 target.wait_delivered()
                 if number:
-                    plan.figures.add(f"{name}.rate", found)
-                    plan.progress(f"{name:36} {found:7.0f}/s")
+                    record_rate(plan, name, *found)
                 os.sync()
         cluster.end()

@@ -18,6 +18,7 @@ from typing import Final
 from smtpraft.protocols.tls import groups
 from smtpraft.runtime.acknowledgements import acknowledge
 from smtpraft.tools.bench.load import SENDER, header_section
+from smtpraft.tools.bench.processes import CoreMeter
 from smtpraft.tools.bench.suite import BenchFailed
 
 TIMEOUT_S: Final = 60.0
@@ -71,8 +72,10 @@ def trusting_all() -> ssl.SSLContext:
     return context
 
 
-def rate(load: Load, clients: int, seconds: float, finish: Callable[[], None] = lambda: None) -> float:
-    """Return the messages per second that `clients` concurrent clients got a 250 for. `finish` is timed too.
+def rate(load: Load, clients: int, seconds: float, finish: Callable[[], None] = lambda: None) -> tuple[float, float]:
+    """Return the messages per second that `clients` concurrent clients got a 250 for, and the cores' busy percent.
+
+    `finish` is timed too.
 
     Raises:
         BenchFailed: a reply was wrong or missing.
@@ -83,10 +86,11 @@ def rate(load: Load, clients: int, seconds: float, finish: Callable[[], None] = 
         found = [threads.submit(_send, load, port, ready, seconds) for port in ports]
         try:
             ready.wait(TIMEOUT_S)
+            cores = CoreMeter()
             began = time.monotonic()
             count = sum(future.result() for future in found)
             finish()
-            return count / (time.monotonic() - began)
+            return count / (time.monotonic() - began), cores.busy_percent()
         except (OSError, BrokenBarrierError, _Refused) as error:
             ready.abort()
             raise BenchFailed(f"a client of ports {load.ports} failed: {error!r}") from None

@@ -45,9 +45,10 @@ def test_only_the_upgrade_steps_name_a_lower_level(page: str) -> None:
 def test_only_the_upgrade_steps_name_an_older_release(page: str) -> None:
     """The figures may have been measured on the previous release, and the table of formats names its commit."""
     text = outside_the_upgrade_steps(page)
-    if page == "performance.md":
-        measured = json.loads((ROOT / "benches/figures.json").read_text())["facts"]["smtpraft"].split()[0]
-        assert releases_in(text) <= {measured} <= {PREVIOUS_RELEASE, __version__}
+    if page in ("performance.md", "../README.md"):
+        saved = json.loads((ROOT / "benches/figures.json").read_text())
+        measured = releases_in(" ".join([saved["facts"]["smtpraft"], *saved.get("earlier", ())]))
+        assert releases_in(text) <= measured <= {PREVIOUS_RELEASE, __version__}
     elif page == RELEASE_STEPS:
         assert releases_in(text) <= {PREVIOUS_RELEASE, __version__}
     else:

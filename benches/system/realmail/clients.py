@@ -1,4 +1,4 @@
-"""The clients of a workload: each sends its next message when the last one is answered."""
+"""The clients of a workload: each sends its next message when the last one is answered, and this one is due."""
 
 import asyncio
 import itertools
@@ -10,7 +10,7 @@ from typing import Final
 
 from benches.system.realmail import network
 from benches.system.realmail.https import HttpsSession
-from benches.system.realmail.workloads import Filters, Letter, MailPath, Workload
+from benches.system.realmail.workloads import Filters, Letter, MailPath, Workload, due_times_s
 from benches.system.tlsload import trusting_all
 from smtpraft.tools.bench.session import BenchSession, SmtpServerAccess, open_session
 from smtpraft.tools.bench.suite import BenchFailed
@@ -32,6 +32,8 @@ class Timings:
     """When each message's content and final dot were written, by its number."""
     waits_s: list[float] = field(default_factory=list)
     """From then until each 250."""
+    since_due_s: list[float] = field(default_factory=list)
+    """From the time that each message fell due until its 250. That includes the wait for a free client."""
 
 
 class Clients:
@@ -57,7 +59,8 @@ class Clients:
         Raises:
             BenchFailed: a message was not accepted.
         """
-        timings, waiting, clients = Timings(time.monotonic()), iter(letters), self._workload.clients
+        waiting = zip(letters, due_times_s(self._workload, len(letters)), strict=True)
+        timings, clients = Timings(time.monotonic()), self._workload.clients
         try:
             async with asyncio.timeout(RUN_TIMEOUT_S), asyncio.TaskGroup() as tasks:
                 for client in range(clients):
@@ -76,14 +79,22 @@ class Clients:
             return await HttpsSession.open(server.host, self._token, as_json=self._workload.as_json)
         return await open_session(server)
 
-    async def _send_some(self, letters: Iterator[Letter], kept: Sequence[_Session], timings: Timings) -> None:
+    async def _send_some(
+        self, letters: Iterator[tuple[Letter, float]], kept: Sequence[_Session], timings: Timings
+    ) -> None:
         rng, sessions, pause_s = random.Random(3), itertools.cycle(kept), self._workload.pause_s
-        for letter in letters:
+        for letter, due_s in letters:
+            due_at = timings.began_at + due_s
+            if (early_s := due_at - time.monotonic()) > 0:
+                await asyncio.sleep(early_s)
+                due_at = min(due_at, time.monotonic())  # the loop's timers may ring a millisecond early
             session = next(sessions) if kept else await self._open(self._servers[letter.number % len(self._servers)])
             content = letter.header + letter.body
             timings.mail_at[letter.number] = time.monotonic()
             written_at = await session.send(letter.sender, letter.recipients, content, orcpt=self._workload.orcpt)
-            timings.waits_s.append(time.monotonic() - written_at)
+            answered_at = time.monotonic()
+            timings.waits_s.append(answered_at - written_at)
+            timings.since_due_s.append(answered_at - due_at)
             timings.written_at[letter.number] = written_at
             if not kept:
                 await session.quit()

@@ -29,6 +29,8 @@ SMART_HOST: Final = "127.0.2.2"
 PROVIDER: Final = "127.0.2.3"
 """A smart host with TLS that takes mail only from `PROVIDER_ACCOUNT`."""
 PROGRAM: Final = "127.0.2.4"
+POSTFIX_RSPAMD: Final = "127.0.2.5"
+"""Its connections acknowledge at once. Otherwise Postfix and rspamd wait 40 ms for each other in each message."""
 LMTP_PORT, SMTP_PORT, HTTP_PORT, HTTPS_PORT, SUBMISSION_PORT = 24, 25, 80, 443, 587
 
 LOCAL_DOMAIN: Final = "example.org"
@@ -99,6 +101,7 @@ def set_up(directory: Path, exchangers: Mapping[str, str] = EXCHANGERS) -> Keys:
     # All strangers share one address here. Their closed connections would use up its ports, and slow later rounds.
     Path("/proc/sys/net/ipv4/tcp_max_tw_buckets").write_text("2000")
     call("ip", "address", "add", OUTSIDER, "dev", "lo")
+    call("ip", "route", "add", "local", POSTFIX_RSPAMD, "dev", "lo", "table", "local", "quickack", "1")
     keys = Keys(certificate(directory), directory / "dkim.pem")
     call("openssl", "genrsa", "-out", keys.dkim, "2048")
     (directory / "resolv.conf").write_text(f"nameserver {LOCALHOST}\n")

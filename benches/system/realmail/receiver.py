@@ -29,7 +29,7 @@ from smtpraft.tools.demo.sink import BACKLOG, SinkSession
 
 DELIVERY_TIMEOUT_S: Final = 90.0
 HEAD_BYTES: Final = 4096  # enough for the fields that are added on the way, and our own
-_POLL_S: Final = 0.05
+_POLL_S: Final = 0.01  # the cores count as idle until the next poll
 _NUMBER: Final = re.compile(re.escape(ID_FIELD) + rb"(\d+)@")
 _CONTENT_LENGTH: Final = re.compile(rb"(?im)^Content-Length: *(\d+)")
 _RCPT_TO: Final = re.compile(rb"(?im)^Rcpt-To: *([^\r]*)")

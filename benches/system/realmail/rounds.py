@@ -14,8 +14,10 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 import uvloop
@@ -42,7 +44,9 @@ from benches.system.realmail.systems import (
 from benches.system.realmail.workloads import (
     BY_HTTP,
     KEYED,
+    PACED,
     POSTED,
+    SIZES_COUNT,
     WORKLOADS,
     Filters,
     Letter,
@@ -56,7 +60,7 @@ from benches.system.tlsload import tls_group
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.dkim.signer import Signer
 from smtpraft.tools.bench.figures import Figures, percentile
-from smtpraft.tools.bench.processes import wait_idle
+from smtpraft.tools.bench.processes import CoreMeter, wait_idle
 from smtpraft.tools.bench.session import SmtpServerAccess
 from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
 from smtpraft.tools.demo.nodes import NodeFailed
@@ -80,6 +84,8 @@ SETTLE_S: Final = 6.0  # a node is idle only some seconds after its last entry o
 SENDMAIL_CALLS: Final = 15
 WARM_UP_SHARE: Final = 1 / 3
 QUICK_MESSAGES: Final = 20
+OFFERED_SHARE: Final = 0.5  # of the slowest system's full rate: a load that each can bear for long
+PACED_S: Final = 3.0
 
 
 class Rounds:
@@ -102,7 +108,7 @@ class Rounds:
                 self._run(name_all_mailboxes(host))
 
     def measure(self, row: str, systems: Sequence[MailSystem]) -> None:
-        """Warm up, and run all rounds of one row. The order of the runs is reversed after each round.
+        """Warm up, and run all rounds of one row. Beside Postfix, a row of `PACED` then runs at an offered rate.
 
         Raises:
             BenchFailed: mail was refused, lost, repeated or changed.
@@ -120,6 +126,21 @@ class Rounds:
                 runs[name] = partial(self.mail, workload, count)
                 for system in () if plan.quick else systems:
                     self._alone(name, system, systems, partial(self.warm_up, workload, round(count * WARM_UP_SHARE)))
+        self._take_turns(systems, runs)
+        if row in PACED and any(isinstance(system, PostfixWithHelpers) for system in systems):
+            self._take_turns(systems, {PACED[row]: self._paced(row, systems)})
+
+    def _paced(self, row: str, systems: Sequence[MailSystem]) -> Callable[[MailSystem], Measured]:
+        """Return a run of `row` at one offered rate for all systems. Their full rates have been measured."""
+        full_rates = [median(self._plan.figures.values[f"{system.name}.real.{row}.rate"]) for system in systems]
+        offered_per_s = OFFERED_SHARE * min(full_rates)
+        count = SIZES_COUNT * max(1, round(offered_per_s * PACED_S / SIZES_COUNT))  # each size equally often
+        workload = replace(WORKLOADS[row], offered_per_s=offered_per_s)
+        return partial(self.mail, workload, self._plan.count(count, QUICK_MESSAGES))
+
+    def _take_turns(self, systems: Sequence[MailSystem], runs: dict[str, Callable[[MailSystem], Measured]]) -> None:
+        """Do each run with each system in each round. The order is reversed after each round."""
+        plan = self._plan
         turns = list(itertools.product(systems, runs))
         for number in range(1, plan.rounds + 1):
             for system, name in turns:
@@ -163,10 +184,12 @@ class Rounds:
         gc.collect()  # between the runs only: see `set_up`
         with system.costs(self._plan.figures.warnings) as spent:
             with during():
+                cores = CoreMeter()
                 began_s = time.thread_time()
                 timings = self._run(clients.send(sent))
                 clients_s = time.thread_time() - began_s
                 self._wait_arrived(sent)
+                busy_percent = cores.busy_percent()
             system.wait_delivered()
         self._run(clients.quit())
         self._receiver.disconnect()  # every run pays for its own outgoing connections
@@ -180,7 +203,8 @@ class Rounds:
         transits_s = sorted(arrival.at - timings.written_at[arrival.number] for arrival in arrivals)
         from_mail_s = sorted(arrival.at - timings.mail_at[arrival.number] for arrival in arrivals)
         return {
-            **({} if workload.pause_s else {"rate": count / took_s}),
+            **_pace(workload, count / took_s, sorted(timings.since_due_s)),
+            "busy_percent": busy_percent,
             "p50_ms": percentile(waits_s, 50) * 1e3,
             "p99_ms": percentile(waits_s, 99) * 1e3,
             "arrival_p50_ms": percentile(transits_s, 50) * 1e3,
@@ -300,6 +324,17 @@ def _setup_of(row: str) -> tuple[int, Filters, bool]:
         return 0, WORKLOADS[row].filters, WORKLOADS[row].as_init
     workers = WITH_WORKERS[row][1] if row in WITH_WORKERS else 0
     return workers, Filters.NONE, False
+
+
+def _pace(workload: Workload, rate: float, since_due_s: Sequence[float]) -> Measured:
+    """Return the rate that was reached; or, if the clients set the pace, the offered rate and the whole wait."""
+    if workload.offered_per_s:
+        return {
+            "offered_rate": workload.offered_per_s,
+            "since_due_p50_ms": percentile(since_due_s, 50) * 1e3,
+            "since_due_p99_ms": percentile(since_due_s, 99) * 1e3,
+        }
+    return {} if workload.pause_s else {"rate": rate}
 
 
 def _children_cpu_s() -> float:

@@ -157,7 +157,7 @@ UMask 000
 Syslog false
 """
 _POSTFIX_MILTERS: Final = {
-    Filters.RSPAMD: f"inet:{LOCALHOST}:{RSPAMD_PORT}",
+    Filters.RSPAMD: f"inet:{network.POSTFIX_RSPAMD}:{RSPAMD_PORT}",
     Filters.SENDER_CHECKS: "unix:{directory}/opendkim.socket unix:{directory}/opendmarc.socket",
 }
 _DOVECOT: Final = """\
@@ -395,7 +395,7 @@ class PostfixWithHelpers(postfix.Instance):
         if self._filters is Filters.SENDER_CHECKS:
             self._start_helper("opendmarc.socket", "opendmarc", "-f", "-c", directory / "opendmarc.conf")
         if self._filters is Filters.RSPAMD:
-            self._helpers.append(_start_rspamd(directory / "rspamd", LOCALHOST))
+            self._helpers.append(_start_rspamd(directory / "rspamd", network.POSTFIX_RSPAMD))
         super().begin()
 
     def end(self) -> None:

@@ -6,6 +6,7 @@ from statistics import mean, median, stdev
 from typing import Final
 
 from benches.system.realmail import model
+from benches.system.realmail.workloads import PACED
 from smtpraft.tools.bench.figures import Figures, spread
 
 Table = tuple[list[str], list[list[str]]]
@@ -32,8 +33,9 @@ _SPEED: Final = {
     "relay.rate": "relay for programs",
     "submission.rate": "sign and send, with TLS",
     "domain.rate": "receive for a domain, with TLS, SPF, DKIM and DMARC",
+    "domain.busiest_cpu_us": "CPU time for such a message, on the busiest machine",
     "mx.rate": "receive with TLS, without these checks",
-    "mx.p50_ms": "a sender's wait for `250`, at that full rate",
+    "mx-paced.p50_ms": "a sender's wait for `250`, at one rate for both",
     "single.from_mail_p50_ms": "deliver a lone message, from `MAIL`",
     "single.arrival_p50_ms": "deliver a lone message, from its dot",
     "large.rate": "relay messages of 12 MB for one client",
@@ -51,12 +53,20 @@ _CAPACITY: Final = {
 }
 _QUANTITIES: Final = {
     "rate": ("messages/s", 0),
+    "busy_percent": ("cores busy (%)", 0),
     "p50_ms": ("p50 (ms)", 2),
     "p99_ms": ("p99 (ms)", 1),
     "arrival_p50_ms": ("arrival, p50 (ms)", 1),
     "from_mail_p50_ms": ("the same from MAIL", 1),
     "cpu_us": ("CPU (µs)", 0),
-    "leader_loop_us": ("of it the leader's loop (µs)", 0),
+    "busiest_cpu_us": ("of it the busiest node", 0),
+    "leader_loop_us": ("and the leader's loop", 0),
+}
+_WAITS: Final = {
+    "p50_ms": "from the dot, p50 (ms)",
+    "p99_ms": "p99",
+    "since_due_p50_ms": "from the due time, p50 (ms)",
+    "since_due_p99_ms": "p99",
 }
 
 
@@ -69,6 +79,30 @@ def headlines(figures: Figures) -> Table:
             digits = 0 if figure.endswith(".rate") else 1
             lines.append([label, f"{ours:.{digits}f}", f"{theirs:.{digits}f}", f"{ratio:.2f}"])
     return ["", _SYSTEMS["smtpraft"], "Postfix", "ratio"], lines
+
+
+def waits(figures: Figures) -> Table:
+    """Return the wait for 250 of both systems, at the rate that both were offered."""
+    lines = []
+    for row, paced in PACED.items():
+        for system in ("smtpraft", "postfix"):
+            if rate := figures.median(f"{system}.real.{paced}.offered_rate"):
+                cells = [_median_cell(figures, f"{system}.real.{paced}.{quantity}", 1) for quantity in _WAITS]
+                lines.append([f"`{row}`", f"{rate:.0f}", _SYSTEMS[system], *cells])
+    return ["wait for `250`", "offered messages/s", "", *_WAITS.values()], lines
+
+
+def costs(figures: Figures) -> Table:
+    """Return how busy the cores were at each system's full rate, and the CPU time of a message."""
+    lines = []
+    for row in (figure.removesuffix(".rate") for figure in _HEADLINES if figure.endswith(".rate")):
+        if ratio := per_machine(figures, f"real.{row}"):
+            ours, theirs = f"smtpraft.real.{row}", f"postfix.real.{row}"
+            busy = (f"{ours}.busy_percent", f"{theirs}.busy_percent")
+            cpu = (f"{ours}.cpu_us", f"{ours}.busiest_cpu_us", f"{theirs}.cpu_us")
+            lines.append([f"`{row}`", *(_median_cell(figures, name, 0) for name in (*busy, *cpu)), ratio])
+    busy_columns = ["cores busy (%): smtpraft", "Postfix"]
+    return ["", *busy_columns, "CPU (µs): three nodes", "the busiest node", "Postfix", PER_MACHINE], lines
 
 
 def keyed(figures: Figures) -> Table:
@@ -94,7 +128,8 @@ def speed(figures: Figures) -> Table:
                 cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s"]
                 lead = f"smtpraft, {ratio:.1f}x" if ratio >= 1 else f"Postfix, {1 / ratio:.1f}x"
             else:
-                ours, theirs = round(ours, 1), round(theirs, 1)  # so that the difference is that of the cells
+                per_ms = 1000 if figure.endswith("_us") else 1
+                ours, theirs = round(ours / per_ms, 1), round(theirs / per_ms, 1)  # the difference is the cells'
                 cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms"]
                 lead = f"{'smtpraft' if ours < theirs else 'Postfix'}, by {abs(ours - theirs):.1f} ms"
             lines.append([label, *cells, lead if ours != theirs and _repeats(figures, figure) else "no clear lead"])
@@ -103,7 +138,7 @@ def speed(figures: Figures) -> Table:
 
 def _repeats(figures: Figures, figure: str) -> bool:
     """True if the figure has several rounds, and the same system is ahead in each."""
-    ratios = _ratios(*(figures.values[f"{system}.real.{figure}"] for system in ("smtpraft", "postfix")))
+    ratios = _ratios(*_both(figures, figure))
     return len(ratios) > 1 and (min(ratios) > 1 or max(ratios) < 1)
 
 
@@ -258,8 +293,18 @@ def _with_error(values: Sequence[float]) -> str:
 
 def _medians(figures: Figures, figure: str) -> tuple[float, float, float] | None:
     """Return the medians of our figure, of Postfix's and of their ratio, or None unless both were measured."""
-    ours, theirs = (figures.values.get(f"{system}.real.{figure}") for system in ("smtpraft", "postfix"))
+    ours, theirs = _both(figures, figure)
     return (median(ours), median(theirs), median(_ratios(ours, theirs))) if ours and theirs else None
+
+
+def _both(figures: Figures, figure: str) -> tuple[list[float], list[float]]:
+    """Return our values of a figure, and Postfix's. Postfix has one machine, which is its busiest."""
+    theirs = figure.replace("busiest_", "")
+    return figures.values.get(f"smtpraft.real.{figure}", []), figures.values.get(f"postfix.real.{theirs}", [])
+
+
+def _median_cell(figures: Figures, name: str, digits: int) -> str:
+    return "" if (value := figures.median(name)) is None else f"{value:.{digits}f}"
 
 
 def _ratios(ours: Sequence[float], theirs: Sequence[float]) -> list[float]:

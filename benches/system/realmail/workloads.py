@@ -67,6 +67,8 @@ class Workload:
     """True if each message has a session of its own."""
     pause_s: float = 0.0
     """The mean pause after each message."""
+    offered_per_s: float = 0.0
+    """If not 0, messages fall due at random times, at this mean rate, and a client waits for that time."""
     filters: Filters = Filters.NONE
     as_init: bool = False
     """True if the nodes also have the other mail settings of `smtpraft init --domain`, in the cluster's document."""
@@ -102,6 +104,8 @@ WORKLOADS: Final = {
     "rspamd": replace(_MX, tls_in=False, filters=Filters.RSPAMD),
     "sender-checks": replace(_MX, tls_in=False, filters=Filters.SENDER_CHECKS),
 }
+PACED: Final = {row: f"{row}-paced" for row in ("domain", "mx", "submission", "relay")}
+"""The rows that also run at one offered rate for all systems, each with the name that those figures get."""
 KEYED: Final = {
     "no-key": replace(_KEY, keyed=False),
     "key": _KEY,
@@ -154,6 +158,14 @@ def letters(workload: Workload, numbers: range) -> list[Letter]:
             fields = f"Idempotency-Key: {uuid.uuid5(uuid.NAMESPACE_OID, str(number))}\r\n".encode() + fields
         found.append(Letter(number, sender, recipients, fields, bodies[place % len(bodies)]))
     return found
+
+
+def due_times_s(workload: Workload, count: int) -> list[float]:
+    """Return when each of `count` messages falls due, from the start of a run. Without an offered rate, all are 0."""
+    if not workload.offered_per_s:
+        return [0.0] * count
+    rng = random.Random(5)
+    return sorted(rng.uniform(0, count / workload.offered_per_s) for _ in range(count))  # as in a Poisson process
 
 
 def signed(letter: Letter, signer: Signer) -> Letter:

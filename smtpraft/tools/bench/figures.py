@@ -26,6 +26,8 @@ class Figures:
     reasons: dict[str, str] = field(default_factory=dict)
     """Why figures are missing, by name prefix: a compared system is not installed, or a suite was not selected."""
     warnings: list[str] = field(default_factory=list)
+    earlier: dict[str, list[str]] = field(default_factory=dict)
+    """In a file of several runs: the names of the values that are not of the build in `facts`, by their build."""
 
     def add(self, name: str, value: float) -> None:
         """Record the value of one more round."""
@@ -56,6 +58,7 @@ class Figures:
             "shapes": self.shapes,
             "reasons": self.reasons,
             "warnings": self.warnings,
+            **({"earlier": self.earlier} if self.earlier else {}),
         }
 
 
@@ -69,7 +72,8 @@ def read(path: Path) -> Figures:
     if not isinstance(content, dict) or content.get("format") != FORMAT:
         raise ValueError(f"{path} does not contain figures in a known format")
     shapes = {name: [(float(x), float(y)) for x, y in points] for name, points in content["shapes"].items()}
-    return Figures(content["facts"], content["values"], shapes, content["reasons"], content["warnings"])
+    earlier = content.get("earlier", {})
+    return Figures(content["facts"], content["values"], shapes, content["reasons"], content["warnings"], earlier)
 
 
 def percentile(ordered: Sequence[float], percent: float) -> float:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from smtpraft import compiled
 from smtpraft.tools.bench.figures import percentile
 from smtpraft.tools.bench.loadplan import FRAMED, GRPC, KEY_DIGITS, SMTP, LoadFailed
+from smtpraft.tools.bench.processes import CoreMeter
 
 COMPILED: Final = compiled.load("smtpraft.tools.bench._fastload") is not None
 NOT_COMPILED: Final = "the load generator needs the compiled modules, which are not built, or SMTPRAFT_PURE is set"
@@ -44,6 +45,8 @@ class Load:
     """The latencies, ascending."""
     cpu_us: float
     """The generator's own CPU time per message."""
+    busy_percent: float
+    """How busy the machine's cores were."""
 
     def percentile(self, percent: float) -> float:
         """Return a percentile of the latencies, in milliseconds."""
@@ -139,6 +142,7 @@ def _run(
     if not COMPILED:
         raise LoadFailed(NOT_COMPILED)
     timed = not messages
+    cores = CoreMeter()
     ended_ns, wait_ns, cpu_s = run_load(
         protocol,
         list(ports),
@@ -151,6 +155,7 @@ def _run(
         second_frame_at,
         STUCK_S,
     )
+    busy_percent = cores.busy_percent()
     if not ended_ns:
         raise LoadFailed(f"no reply over {sessions} sessions")
     elapsed_s = max(ended_ns) / 1e9
@@ -160,7 +165,7 @@ def _run(
     short = not timed or len(counted) < 2 * sessions
     waits_ms = sorted(wait / 1e6 for wait in (wait_ns if short else counted))
     rate = len(waits_ms) / (elapsed_s if short else (1 - WARM_UP_SHARE) * seconds)
-    return Load(len(ended_ns), elapsed_s, rate, waits_ms, cpu_s / len(ended_ns) * 1e6)
+    return Load(len(ended_ns), elapsed_s, rate, waits_ms, cpu_s / len(ended_ns) * 1e6, busy_percent)
 
 
 def _h2_frame(kind: int, flags: int, payload: bytes, stream: int) -> bytes:

@@ -20,10 +20,11 @@ def record(plan: BenchPlan, name: str, found: Load, clients: int, value_bytes: i
     plan.figures.add(f"{prefix}.p50_ms", found.p50_ms)
     plan.figures.add(f"{prefix}.p99_ms", found.p99_ms)
     plan.figures.add(f"{prefix}.cpu_us", cpu_s / found.count * 1e6)
+    plan.figures.add(f"{prefix}.busy_percent", found.busy_percent)
     plan.figures.shapes[f"{prefix}.wait_ms"] = found.distribution()
     plan.progress(
         f"{name:10} {value_bytes:5} B x {clients:4}  {found.rate:8.0f}/s  p50 {found.p50_ms:8.3f} ms  "
-        f"p99 {found.p99_ms:8.3f} ms  CPU {cpu_s / found.count * 1e6:6.0f} µs"
+        f"p99 {found.p99_ms:8.3f} ms  CPU {cpu_s / found.count * 1e6:6.0f} µs  cores {found.busy_percent:3.0f} % busy"
     )
 
 

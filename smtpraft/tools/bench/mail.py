@@ -62,12 +62,13 @@ def record(plan: BenchPlan, name: str, case: Case, target: Target, seconds: floa
     plan.figures.add(f"{prefix}.p50_ms", found.p50_ms)
     plan.figures.add(f"{prefix}.p99_ms", found.p99_ms)
     plan.figures.add(f"{prefix}.cpu_us", cpu_us)
+    plan.figures.add(f"{prefix}.busy_percent", found.busy_percent)
     if isinstance(target, NodesTarget):
         plan.figures.add(f"{prefix}.busiest_cpu_us", max(parts_us))
     plan.figures.shapes[f"{prefix}.wait_ms"] = found.distribution()  # only the last round's is kept
     plan.progress(
         f"{name:10} {case.name:18} {found.rate:7.0f}/s  p50 {found.p50_ms:8.3f} ms  p99 {found.p99_ms:8.3f} ms  "
-        f"CPU {cpu_us:6.0f} µs"
+        f"CPU {cpu_us:6.0f} µs  cores {found.busy_percent:3.0f} % busy"
     )
     return found
 

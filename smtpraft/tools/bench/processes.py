@@ -31,12 +31,23 @@ def main_thread_seconds(pid: int) -> float:
     return 0.0 if fields is None else sum(map(int, fields[11:13])) / _TICKS_PER_S
 
 
+class CoreMeter:
+    """Measures how busy the machine's cores are from now on, whichever process uses them."""
+
+    def __init__(self) -> None:
+        self._before = _cpu_times()
+
+    def busy_percent(self) -> float:
+        """Return the share of all cores' time that was not idle. A wait for the disk is idle time."""
+        spent = [now - then for now, then in zip(_cpu_times(), self._before, strict=True)]
+        return 100 * (1 - (spent[3] + spent[4]) / max(1, sum(spent)))  # idle, iowait (proc_stat(5))
+
+
 def busy_share(seconds: float) -> float:
     """Return the fraction of all CPU time that is not idle during the next `seconds`."""
-    before = _cpu_times()
+    cores = CoreMeter()
     time.sleep(seconds)
-    spent = [now - then for now, then in zip(_cpu_times(), before, strict=True)]
-    return 1 - (spent[3] + spent[4]) / max(1, sum(spent))  # idle, iowait (proc_stat(5))
+    return cores.busy_percent() / 100
 
 
 def wait_idle(seconds: float = 5.0) -> None:

@@ -148,9 +148,14 @@ def facts(place: Path) -> dict[str, str]:
         "file system": _file_system(str(place)),
         "load average before": f"{os.getloadavg()[0]:.2f}",
         "smtpraft": f"{__version__} ({'compiled' if COMPILED else 'pure'})",
-        "python": f"{platform.python_implementation()} {platform.python_version()}"
-        + ", the system's" * (sys.base_prefix == "/usr"),
+        "python": f"{platform.python_implementation()} {platform.python_version()}{_python_origin()}",
     }
+
+
+def _python_origin() -> str:
+    if sys.base_prefix.endswith("/usr/lib/smtpraft/python"):
+        return ", the Debian package's"
+    return ", the system's" if sys.base_prefix == "/usr" else ""
 
 
 def show(figures: Figures, verdicts: Sequence[TargetResult], style: str, *, judged: bool = True) -> int:

@@ -47,7 +47,9 @@ def test_the_loads_for_slow_servers_arrive_through_both_systems() -> None:
 
 
 def test_the_mail_of_a_domain_passes_all_checks_of_both_systems() -> None:
-    assert "`domain`: " in trial("benches.system", "--only=real.domain")
+    tables = trial("benches.system", "--only=real.domain")
+    assert "`domain`: " in tables
+    assert "domain at one offered rate" in tables
 
 
 def test_all_keyed_mail_arrives_through_both_systems() -> None:

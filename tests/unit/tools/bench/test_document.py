@@ -6,7 +6,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from benches.system import document
+from benches.system import document, saved
 from benches.system.realmail import tables
 from smtpraft.tools.bench import svg
 from smtpraft.tools.bench.figures import Figures, read
@@ -86,12 +86,47 @@ def test_the_row_domain_comes_first_in_each_table() -> None:
         found.values |= {f"smtpraft.real.{row}.rate": [rate], f"postfix.real.{row}.rate": [200.0]}
     parts = document.parts(found, [check_target(row, found) for row in rows()])
     for name in ("headlines", "real", "targets"):
-        assert "domain" in parts[name].splitlines()[2], name
+        assert "domain" in parts[name].splitlines()[4], name
     assert re.search(r"domain: .* 2\.10 +\| ≥ 2 ", parts["targets"])
 
 
+def run_of(commit: str, **rates: float) -> Figures:
+    found = Figures({"smtpraft": "1.0", "commit": commit, "python": "CPython", "cpus": "2"})
+    for row, rate in rates.items():
+        found.values |= {f"smtpraft.real.{row}.rate": [rate], f"postfix.real.{row}.rate": [100.0]}
+    return found
+
+
+def test_rows_that_a_run_leaves_out_stand_below_the_name_of_their_build(tmp_path: Path) -> None:
+    found = saved.merged(run_of("old", mx=110.0, relay=120.0, domain=130.0), run_of("new", mx=210.0))
+    found.dump(tmp_path / "figures.json")
+    found = saved.merged(read(tmp_path / "figures.json"), run_of("new", domain=230.0))
+    parts = document.parts(found, [check_target(row, found) for row in rows()])
+    for text in (parts["headlines"], parts["real"], parts["targets"], document.speed_table(found)):
+        new, old = text.split("An earlier build: smtpraft 1.0, commit old; CPython; cpus: 2.\n")
+        assert new.startswith("The build: smtpraft 1.0, commit new;")
+        assert ("relay" in new, "domain" in new, "relay" in old, "domain" in old) == (False, True, True, False)
+    assert not saved.merged(found, run_of("new", relay=220.0)).earlier
+
+
+def test_the_readme_compares_waits_at_one_rate_and_the_busiest_node() -> None:
+    ours = {"mx.p50_ms": 99.0, "mx-paced.p50_ms": 5.0, "mx-paced.offered_rate": 70.0, "domain.busiest_cpu_us": 3000.0}
+    theirs = {"mx.p50_ms": 99.0, "mx-paced.p50_ms": 3.0, "mx-paced.offered_rate": 70.0, "domain.cpu_us": 15000.0}
+    found = Figures()
+    for system, values in (("smtpraft", ours), ("postfix", theirs)):
+        found.values |= {f"{system}.real.{name}": [value] * 2 for name, value in values.items()}
+    assert [line[1:] for line in tables.speed(found)[1]] == [
+        ["3.0 ms", "15.0 ms", "smtpraft, by 12.0 ms"],
+        ["5.0 ms", "3.0 ms", "Postfix, by 2.0 ms"],
+    ]
+    assert [line[:4] for line in tables.waits(found)[1]] == [
+        ["`mx`", "70", "smtpraft, three nodes", "5.0"],
+        ["`mx`", "70", "Postfix", "3.0"],
+    ]
+
+
 def test_the_readme_has_the_saved_figures() -> None:
-    assert document.markdown(tables.speed(read(ROOT / document.FIGURES))) in (ROOT / "README.md").read_text("utf-8")
+    assert document.speed_table(read(ROOT / document.FIGURES)) in (ROOT / "README.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize(

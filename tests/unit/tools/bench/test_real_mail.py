@@ -1,22 +1,34 @@
 """The real-mail suite sends the mail that the manual describes, and accounts for every message."""
 
 import asyncio
+import socket
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 from statistics import mean, median
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
 from benches.system.builds import THIS_BUILD
-from benches.system.launcher import sendmail_of
+from benches.system.launcher import on_python, sendmail_of
 from benches.system.realmail import network, tables
 from benches.system.realmail.receiver import Arrival, ProgramSession, ReceivingSession, SmartHostSession, account
 from benches.system.realmail.rounds import ROWS, WITH_WORKERS
 from benches.system.realmail.slowdown import SlowClock, own_group, slow_machines
-from benches.system.realmail.workloads import BY_HTTP, KEYED, POSTED, SIZES_COUNT, WORKLOADS, letters
+from benches.system.realmail.workloads import (
+    BY_HTTP,
+    KEYED,
+    PACED,
+    POSTED,
+    SIZES_COUNT,
+    WORKLOADS,
+    due_times_s,
+    letters,
+)
 from smtpraft.tools.bench.figures import Figures
 from smtpraft.tools.bench.suite import BenchFailed
 from smtpraft.tools.bench.targets import rows
@@ -52,6 +64,24 @@ def test_every_run_gets_the_same_mail_under_new_numbers() -> None:
     first, second = (letters(WORKLOADS["signed"], range(start, start + 50)) for start in (0, 50))
     assert [(each.recipients, each.body) for each in first] == [(each.recipients, each.body) for each in second]
     assert len({each.header for each in first + second}) == 100
+
+
+def test_every_system_is_offered_its_mail_at_the_same_times() -> None:
+    paced = replace(WORKLOADS["mx"], offered_per_s=100.0)
+    due_s = due_times_s(paced, 1000)
+    assert due_s == sorted(due_s) == due_times_s(paced, 1000)
+    assert due_s[-1] == pytest.approx(10, rel=0.01)
+    assert due_times_s(WORKLOADS["mx"], 3) == [0, 0, 0]
+
+
+def test_a_receiver_acknowledges_the_part_of_a_message_that_it_cannot_answer() -> None:
+    connection = Mock()
+    transport, session = Mock(get_extra_info={"socket": connection}.get), ReceivingSession([])
+    session.connection_made(transport)
+    session.data_received(b"MAIL FROM:<>\r\nRCPT TO:<a@b>\r\nDATA\r\n")
+    connection.setsockopt.assert_not_called()
+    session.data_received(b"Subject: the first part\r\n")
+    connection.setsockopt.assert_called_once_with(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 7, 100_000])
@@ -111,7 +141,8 @@ def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
 def test_every_row_has_a_target() -> None:
     """`large` and the rows with workers only compare builds, and `http-whole` only shows what composing costs."""
     named = {name.split(".")[2] for row in rows() for name in (row.figure, *row.over) if "smtpraft.real." in name}
-    assert named == {*ROWS, *KEYED, *POSTED, *BY_HTTP} - {"keyed", "large", "http-whole", *WITH_WORKERS}
+    measured = {*ROWS, *PACED.values(), *KEYED, *POSTED, *BY_HTTP}
+    assert named == measured - {"keyed", "large", "http-whole", *WITH_WORKERS}
 
 
 def test_keyed_mail_differs_from_its_baseline_by_a_key_that_never_recurs() -> None:
@@ -204,6 +235,15 @@ def test_sendmail_runs_through_the_launcher_of_the_package(tmp_path: Path) -> No
     (sendmail,) = map(Path, sendmail_of(THIS_BUILD, tmp_path / "package"))
     assert sendmail.read_text().splitlines()[0].split()[1:] == deb.PROGRAM.splitlines()[0].split()[1:]
     assert subprocess.run([sendmail, "-bi"], capture_output=True, check=False).returncode == 0
+
+
+@pytest.mark.nodes
+def test_a_build_runs_on_another_python_also_as_sendmail(tmp_path: Path) -> None:
+    pytest.importorskip("release.deb", reason="not in a tree of the source")
+    program = on_python(THIS_BUILD, Path(sys.executable), tmp_path / "environment")
+    assert program.is_relative_to(tmp_path)
+    for command in ([str(program), "--version"], [*sendmail_of(program, tmp_path / "package"), "-bi"]):
+        assert subprocess.run(command, capture_output=True, check=False, cwd=tmp_path).returncode == 0
 
 
 def test_the_control_shows_the_noise_beside_the_difference_of_two_builds() -> None:
