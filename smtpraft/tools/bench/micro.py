@@ -34,7 +34,7 @@ _BEAT: Final = (3, 1_000_000, 77, 999_000, 12345, 1_000_000, 999_999, 2**63, 10*
 
 
 def measure(figures: Figures, rounds: int, progress: Callable[[str], None]) -> None:
-    """Record `micro.compiled.*`, `micro.pure.*`, `micro.cycle.*` and `micro.call`, one value per round."""
+    """Record `micro.compiled.*`, `micro.pure.*`, `micro.cycle.*` and `micro.word`, one value per round."""
     halves = [(name, import_module(module)) for name, module in _IMPLEMENTATIONS if find_spec(module) is not None]
     if len(halves) < 2:
         figures.reasons["micro.compiled."] = "the compiled extensions are not built"
@@ -47,7 +47,7 @@ def measure(figures: Figures, rounds: int, progress: Callable[[str], None]) -> N
             _note(
                 figures,
                 {
-                    "micro.call.us": _call,
+                    "micro.word.us": _word,
                     "micro.cycle.1.us": lambda: cycle_us(1, 2000),
                     "micro.cycle.64.us": lambda: cycle_us(64, 64 * 200),
                 },
@@ -74,21 +74,19 @@ def _timed(calls: int, work: Callable[[], object]) -> float:
     return (time.thread_time_ns() - began) / 1e3 / calls
 
 
-def _call() -> float:
-    """Return the microseconds of a call to an empty function, without the loop overhead."""
+def _word() -> float:
+    """Return the microseconds to split a word off a text and put it into a set: the yardstick of the core's cycle.
 
-    def nothing() -> None:
-        pass
+    Like the compiled core, this creates, looks up and frees objects in C. The time of bytecode would not do: it varies
+    between builds of Python in a way that compiled code does not follow.
+    """
+    text = " ".join(f"{number:06x}" for number in range(100))
 
-    def calls() -> None:
-        for _ in range(100_000):
-            nothing()
+    def work() -> None:
+        for _ in range(500):
+            set(text.split())
 
-    def loop() -> None:
-        for _ in range(100_000):
-            pass
-
-    return _timed(100_000, calls) - _timed(100_000, loop)
+    return _timed(500 * 100, work)
 
 
 def _append(half: ModuleType, count: int, calls: int) -> Callable[[], float]:
