@@ -112,6 +112,10 @@ class Backlog:
         self._unapplied: set[int] = set()
         """The messages that were spilled before they were applied, until they are applied or a refill takes them."""
 
+    def is_empty(self) -> bool:
+        """True if all three sets are empty, so that there is nothing to search for."""
+        return self.horizon is None and self.unseen is None and not self.spilled_count
+
     def forget(self, now_ms: int) -> None:
         """Reset the backlog so that the whole queue is read again."""
         self._spilled.clear()

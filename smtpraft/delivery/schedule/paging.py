@@ -108,10 +108,6 @@ class Paging:
         self._refills.waiting.clear()
         self._backlog.forget(now_ms)
 
-    def has_unread(self) -> bool:
-        """True if some kind of search has something to read, now or later."""
-        return self._backlog.unseen is not None or self._backlog.horizon is not None or bool(self._refills.waiting)
-
     def search_times_ms(self) -> list[int]:
         """Return the earliest time of each kind of search that has something to read."""
         times_ms = []

@@ -313,8 +313,8 @@ class Schedule:
     # --- Time
 
     def has_timed_work(self) -> bool:
-        """False if no job waits and no search is wanted, so that the time does not matter."""
-        return bool(self._memory.waiting) or self.paging.has_unread()
+        """False if no job waits and no message is only on disk, so that the time does not matter."""
+        return not (self._memory.waiting.is_empty() and self.backlog.is_empty())
 
     def next_due_ms(self, now_ms: int) -> int | None:
         """Return when the next job or search is due, or None if none is known."""

@@ -27,9 +27,9 @@ class WaitingJobs:
         self._heap: list[_Entry] = []
         self._order = itertools.count()
 
-    def __bool__(self) -> bool:
-        """False if no job waits. True may also mean that only stale entries are left."""
-        return bool(self._heap)
+    def is_empty(self) -> bool:
+        """True if there is no entry, not even a stale one."""
+        return not self._heap
 
     def add(self, job: Job, due_ms: int, loaded: int) -> None:
         """Let `job` wait until `due_ms`. `loaded` is the number of recipients in memory."""
