@@ -6,6 +6,9 @@ from smtpraft.consensus.messages cimport Message
 from smtpraft.consensus.raft cimport Raft
 from smtpraft.consensus.raftlog cimport RaftLog
 
+# Constants as C variables, which Python cannot import from here. Otherwise each use is a lookup in the module's dict.
+cdef object APP_RESP, HEARTBEAT_RESP, NO_NODE
+
 cpdef on_append(Raft raft, Message message)
 @cython.locals(raftlog=RaftLog, prev="unsigned long long", last="unsigned long long", old_commit_index="unsigned long long")
 cpdef handle_append(Raft raft, Message message)

@@ -7,6 +7,9 @@ from smtpraft.consensus.progress cimport Progress
 from smtpraft.consensus.raft cimport Raft
 from smtpraft.consensus.raftlog cimport RaftLog
 
+# Constants as C variables, which Python cannot import from here. Otherwise each use is a lookup in the module's dict.
+cdef object APP, HEARTBEAT, PROBE, REPLICATE, SNAPSHOT, ENTRY_NORMAL, NO_NODE
+
 cpdef begin(Raft raft)
 cpdef propose(Raft raft, object payloads)
 cdef _check_open(Raft raft)

@@ -2,6 +2,9 @@
 
 import cython
 
+# Constants as C variables, which Python cannot import from here. Otherwise each use is a lookup in the module's dict.
+cdef object NO_NODE
+
 
 # setup.py gives these classes freelists and exempts them from garbage collection.
 

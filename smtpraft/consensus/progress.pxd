@@ -1,5 +1,8 @@
 import cython
 
+# Constants as C variables, which Python cannot import from here. Otherwise each use is a lookup in the module's dict.
+cdef object PROBE, REPLICATE, SNAPSHOT
+
 
 cdef class Inflights:
     cdef unsigned long long _max_messages

@@ -4,6 +4,9 @@ from smtpraft.consensus.messages cimport EntryRange, Message, new_message
 from smtpraft.consensus.raftlog cimport RaftLog
 from smtpraft.consensus.tracker cimport Tracker
 
+# Constants as C variables, which Python cannot import from here. Otherwise each use is a lookup in the module's dict.
+cdef object APP, APP_RESP, TRANSFER_LEADER, NO_NODE
+
 
 cdef class Raft:
     cdef public object config

@@ -2,6 +2,9 @@ import cython
 
 from smtpraft.consensus.messages cimport EntryRange, entry_range
 
+# Constants as C variables, which Python cannot import from here. Otherwise each use is a lookup in the module's dict.
+cdef object EVERYTHING, NO_ENTRIES
+
 
 cdef class RaftLog:
     cdef public object log

@@ -7,6 +7,11 @@ from smtpraft.consensus.messages cimport EntryRange, Message, Output, new_messag
 from smtpraft.consensus.raft cimport Raft
 from smtpraft.consensus.raftlog cimport RaftLog
 
+# Constants as C variables, which Python cannot import from here. Otherwise each use is a lookup in the module's dict.
+cdef object APP, APP_RESP, HEARTBEAT, HEARTBEAT_RESP, LEADER
+cdef object STORAGE_APPEND, STORAGE_APPEND_RESP, STORAGE_APPLY, STORAGE_APPLY_RESP
+cdef object APPEND_THREAD, APPLY_THREAD, LOCAL_TYPES, RESPONSE_TYPES, TERM_TYPES, NO_ENTRIES, NO_NODE
+
 
 cdef class RawNode:
     cdef public Raft raft

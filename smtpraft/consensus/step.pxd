@@ -6,6 +6,9 @@ from smtpraft.consensus cimport follower, leader
 from smtpraft.consensus.messages cimport Message
 from smtpraft.consensus.raft cimport Raft
 
+# Constants as C variables, which Python cannot import from here. Otherwise each use is a lookup in the module's dict.
+cdef object APP, APP_RESP, HEARTBEAT, PRE_VOTE, PRE_VOTE_RESP, SNAP, VOTE, FOLLOWER, LEADER
+
 cpdef tick(Raft raft)
 cpdef step(Raft raft, Message message)
 cdef bint _step_higher(Raft raft, Message message) except -1
