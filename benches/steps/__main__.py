@@ -4,14 +4,11 @@ import argparse
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
 
-from benches.steps import counting
+from benches.steps import counting, guard
 from benches.steps.counting import LONE, Steps
 from benches.steps.stages import STAGES, by_stage, stage_of
 from smtpraft.tools.bench.suite import BenchFailed
-
-MAIN_ROWS: Final = ("domain", "mx", "relay", "http")
 
 
 def main() -> int:
@@ -25,13 +22,19 @@ def main() -> int:
     load = parser.add_mutually_exclusive_group()
     load.add_argument("--rate", type=_rate, default=counting.RATE, help="messages a second (default: %(default).0f)")
     load.add_argument("--lone", action="store_const", const=LONE, dest="rate", help="one message at a time")
+    load.add_argument("--record", action="store_true", help="like --lone; save the counts that the tests compare with")
     arguments = parser.parse_args()
+    if arguments.record and (arguments.rows or arguments.tree != counting.THIS_TREE):
+        parser.error("--record takes no rows and no --tree")
+    rate = LONE if arguments.record else arguments.rate
     try:
-        found = counting.count(list(dict.fromkeys(arguments.rows or MAIN_ROWS)), arguments.rate, arguments.tree)
+        found = counting.count(list(dict.fromkeys(arguments.rows or guard.ROWS)), rate, arguments.tree)
     except BenchFailed as error:
         print(error, file=sys.stderr)
         return 1
-    print(_load(arguments.rate), "", *_table(found), sep="\n")
+    if arguments.record:
+        guard.record(found)
+    print(_load(rate), "", *_table(found), sep="\n")
     for row, steps in found.items() if arguments.functions else ():
         print(f"\n{row}: stage, function, calls, bytecodes", *_functions(steps), sep="\n")
     return 0
@@ -45,7 +48,7 @@ def _rate(text: str) -> float:
 
 def _load(rate: float) -> str:
     if rate == LONE:
-        return f"Calls / bytecodes of a lone message of 20 KB: the median of {counting.LONE_MESSAGES}."
+        return f"Calls / bytecodes of a lone message of 20 KB: the lower quartile of {counting.LONE_MESSAGES}."
     return (
         f"Calls / bytecodes of one message: the mean of {counting.MESSAGES}, offered evenly at {rate:.0f} a second by "
         "the nodes' clock.\nThe stages with * also work for batches and timers."

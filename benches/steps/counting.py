@@ -15,14 +15,14 @@ import shutil
 import sys
 import tempfile
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from statistics import median_low
 from typing import Final, NamedTuple
 
 from benches.steps.probe import sitecustomize as probe
+from benches.steps.stages import STAGES, by_stage, stage_of
 from benches.system.realmail import network
 from benches.system.realmail.clients import Clients, name_all_mailboxes
 from benches.system.realmail.receiver import Receiver, account
@@ -57,18 +57,19 @@ RATE: Final = 200.0
 REAL_RATES: Final = {MailPath.INBOUND: 30.0, MailPath.RELAYED: 40.0, MailPath.OUTBOUND: 15.0}
 """The most messages a second by the machine's clock. Nodes that count need about half a core for these."""
 LONE: Final = 0.0
-"""In place of a rate: the same message of the median size, again and again, each after the one before is delivered."""
+"""In place of a rate: one message of the median size, again and again, each after the one before is delivered."""
 LONE_MESSAGES: Final = 15
 
-_LONE_SLOWDOWN: Final = 10
+_LONE_SLOWDOWN: Final = 60
+"""Hardly a timer or a turn ends during a message. More would only take longer: a node's batches last 10 ms."""
 _LEAD_IN_MESSAGES: Final = 30
-_SETTLE_S: Final = 0.02
+_SLEEP_TIMEOUT_S: Final = 2.0
 _LATE_SHARE: Final = 1.1
 _PROGRAMS: Final = {"unbound": "unbound", "ip": "iproute2", "openssl": "openssl", "gcc": "gcc", "unshare": "util-linux"}
 
 
 class Steps(NamedTuple):
-    """What one message costs all nodes, by `FILE:FUNCTION`."""
+    """The counts of all nodes, by `FILE:FUNCTION`."""
 
     calls: dict[str, float]
     bytecodes: dict[str, float]
@@ -83,7 +84,7 @@ def why_not() -> str:
 
 
 def count(rows: Sequence[str], rate: float = RATE, tree: Path = THIS_TREE) -> dict[str, Steps]:
-    """Count `rows` with the package `smtpraft` in `tree`. Under load, return the mean; for `LONE`, the median.
+    """Return the steps of one message of each row, with the package `smtpraft` in `tree`.
 
     Raises:
         BenchFailed: steps cannot be counted here, or a message was not delivered once.
@@ -103,6 +104,19 @@ def count(rows: Sequence[str], rate: float = RATE, tree: Path = THIS_TREE) -> di
     return found
 
 
+def read_counts(folder: Path) -> Steps:
+    """Return the steps so far, of all processes that have had the probe with this folder."""
+    found = Steps(defaultdict(float), defaultdict(float))
+    for path in folder.iterdir():
+        with path.open("rb") as file:
+            while len(record := file.read(probe.RECORD.size)) == probe.RECORD.size and any(record):
+                calls, bytecodes, name = probe.RECORD.unpack(record)
+                function = name.rstrip(b"\0").decode()
+                found.calls[function] += calls
+                found.bytecodes[function] += bytecodes
+    return found
+
+
 class _BusyCluster(BenchCluster):
     def begin(self) -> None:
         """Start the nodes. Counts need no idle machine, so do not wait for one."""
@@ -113,14 +127,14 @@ class _ProbedNodes(Nodes, _BusyCluster):
     """Three nodes of the package in `tree`, with the probe in each of their processes."""
 
     def __init__(self, tree: Path, place: Path, keys: network.Keys, clock: SlowClock, rows: Sequence[Workload]) -> None:
-        self._counts = place / "counts"
-        self._counts.mkdir(parents=True)
+        self.counts_folder = place / "counts"
+        self.counts_folder.mkdir(parents=True)
         search_path = shlex.quote(f"{Path(probe.__file__).parent}{os.pathsep}{tree}")
         program = place / "smtpraft"
         program.write_text(f'#!/bin/sh\nPYTHONPATH={search_path} exec {shlex.quote(sys.executable)} -Pm smtpraft "$@"')
         program.chmod(0o755)
         more = {
-            probe.FOLDER_VARIABLE: str(self._counts),
+            probe.FOLDER_VARIABLE: str(self.counts_folder),
             "SMTPRAFT_CLUSTER__SEGMENT_BYTES": "16M",  # less to fill with zeros
             **clock.environ,
             **(as_init() if rows[0].as_init else {}),
@@ -143,22 +157,9 @@ class _ProbedNodes(Nodes, _BusyCluster):
             self.users = ()
 
     def start_counting(self) -> None:
-        for file in self._counts.iterdir():
+        for file in self.counts_folder.iterdir():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(file.name), probe.START)
-
-    def read_counts(self) -> tuple[Counter[str], Counter[str]]:
-        """Return the calls and the bytecodes so far, of all processes, living or ended."""
-        calls: Counter[str] = Counter()
-        bytecodes: Counter[str] = Counter()
-        for path in self._counts.iterdir():
-            with path.open("rb") as file:
-                while len(record := file.read(probe.RECORD.size)) == probe.RECORD.size and any(record):
-                    its_calls, its_bytecodes, name = probe.RECORD.unpack(record)
-                    function = name.rstrip(b"\0").decode()
-                    calls[function] += its_calls
-                    bytecodes[function] += its_bytecodes
-        return calls, bytecodes
 
 
 class _Row:
@@ -172,17 +173,19 @@ class _Row:
         self._is_verified = workload.filters is Filters.SENDER_CHECKS
         self._clients: list[Clients] = []
 
-    async def count(self, hosts: Sequence[str], rate: float, clock: SlowClock) -> Steps:
-        """Spread the clients over `hosts`, and return the steps of one message at `rate`."""
-        alone, count = replace(self._workload, clients=1), len(hosts) if rate == LONE else self._workload.clients
-        self._clients = [Clients(alone, [hosts[number % len(hosts)]], self._nodes.token) for number in range(count)]
+    def count(self, rate: float, clock: SlowClock) -> Steps:
+        """Return the steps of one message at `rate`."""
         slowdown = _LONE_SLOWDOWN if rate == LONE else math.ceil(rate / REAL_RATES[self._workload.path])
-        with clock.slowed(slowdown):
+        with clock.slowed(slowdown), asyncio.Runner() as runner:
+            hosts = self._nodes.hosts_from_leader()
+            alone = replace(self._workload, clients=1)
+            count = len(hosts) if rate == LONE else self._workload.clients
+            self._clients = [Clients(alone, [hosts[number % len(hosts)]], self._nodes.token) for number in range(count)]
             for client in self._clients:
-                await client.connect()
-            steps = await (self._count_lone() if rate == LONE else self._count_under_load(rate / slowdown))
+                runner.run(client.connect())
+            steps = runner.run(self._count_lone() if rate == LONE else self._count_under_load(rate / slowdown))
             for client in self._clients:
-                await client.quit()
+                runner.run(client.quit())
         return steps
 
     async def _count_under_load(self, real_rate: float) -> Steps:
@@ -192,26 +195,32 @@ class _Row:
         self._nodes.start_counting()
         await self._send(sent[:_LEAD_IN_MESSAGES], 1 / real_rate)
         self._receiver.disconnect()  # as in the benchmark, the mail pays for its outgoing connections
-        before, began_at = self._nodes.read_counts(), time.monotonic()
+        before, began_at = read_counts(self._nodes.counts_folder), time.monotonic()
         await self._send(sent, 1 / real_rate)
-        after, late = self._nodes.read_counts(), (time.monotonic() - began_at) * real_rate / MESSAGES
+        after, late = read_counts(self._nodes.counts_folder), (time.monotonic() - began_at) * real_rate / MESSAGES
         if late > _LATE_SHARE:
             print(f"the machine kept only {1 / late:.0%} of the rate, which changes the stages with *", file=sys.stderr)
-        spent = (now - then for now, then in zip(after, before, strict=True))
-        return Steps(*({function: total / MESSAGES for function, total in each.items()} for each in spent))
+        return _mean(before, after, MESSAGES)
 
     async def _count_lone(self) -> Steps:
-        """Return the median of each function. It leaves out what only some messages meet, such as a timer."""
+        """Return each stage of the message at its lower quartile: a timer or a first use only adds to some messages."""
         sent = self._letters(replace(self._workload, sigma=0.0), 1)
         self._nodes.start_counting()
         readings = []
-        for client in itertools.islice(itertools.cycle(self._clients), len(self._clients) + LONE_MESSAGES):
+        for client in itertools.islice(itertools.cycle(self._clients), 1 + LONE_MESSAGES):
             await client.send(sent)
+            await _wait_all_sleep()
             self._wait_delivered(sent)
-            await asyncio.sleep(_SETTLE_S)
-            readings.append(self._nodes.read_counts())
-        del readings[: len(self._clients) - 1]  # each node's first message fills its caches
-        return Steps(*map(_median_steps, zip(*readings, strict=True)))
+            await _wait_all_sleep()
+            readings.append(read_counts(self._nodes.counts_folder))
+        messages = [_mean(before, after, 1) for before, after in itertools.pairwise(readings)]
+        sums = [by_stage(message.bytecodes) for message in messages]
+        found = Steps({}, {})
+        for stage in STAGES:
+            ranked = sorted(range(LONE_MESSAGES), key=lambda number: sums[number][stage])
+            for counts, chosen in zip(found, messages[ranked[LONE_MESSAGES // 4]], strict=True):
+                counts |= {function: count for function, count in chosen.items() if stage_of(function) == stage}
+        return found
 
     def _letters(self, workload: Workload, count: int) -> list[Letter]:
         made = letters(workload, range(count))
@@ -237,10 +246,30 @@ class _Row:
         account(sent, arrivals, signed=is_signed, encrypted=self._workload.tls_out, verified=self._is_verified)
 
 
-def _median_steps(readings: Sequence[Counter[str]]) -> dict[str, float]:
-    """Return for each function the median of its growth from one reading to the next."""
-    pairs = list(itertools.pairwise(readings))
-    return {function: median_low(now[function] - then[function] for then, now in pairs) for function in readings[-1]}
+def _mean(before: Steps, after: Steps, messages: int) -> Steps:
+    """Return the steps between two readings, for one of `messages`."""
+    calls, bytecodes = (
+        {function: (total - then.get(function, 0)) / messages for function, total in now.items()}
+        for then, now in zip(before, after, strict=True)
+    )
+    return Steps(calls, bytecodes)
+
+
+async def _wait_all_sleep() -> None:
+    """Wait until no other thread of these namespaces runs or waits for a core. A fixed pause would fit no machine."""
+    deadline = time.monotonic() + _SLEEP_TIMEOUT_S
+    while time.monotonic() < deadline:
+        await asyncio.sleep(0.002)
+        if _runnable_count() == 1:
+            return
+
+
+def _runnable_count() -> int:
+    count = 0
+    for stat in Path("/proc").glob("[0-9]*/task/*/stat"):
+        with contextlib.suppress(OSError):  # it has ended
+            count += stat.read_bytes().rpartition(b") ")[2].startswith(b"R")
+    return count
 
 
 def _clusters(rows: Sequence[str]) -> list[list[str]]:
@@ -265,11 +294,10 @@ def _run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
         for host in nodes.hosts:
             asyncio.run(name_all_mailboxes(host))
         for name in rows:
-            row = _Row(ROWS[name], nodes, receiver, signer)
-            steps = asyncio.run(row.count(nodes.hosts_from_leader(), arguments.rate, clock))
+            steps = _Row(ROWS[name], nodes, receiver, signer).count(arguments.rate, clock)
             for function, bytecodes in steps.bytecodes.items():
                 if bytecodes:
-                    plan.figures.values[f"{name} {function}"] = [steps.calls.get(function, 0), bytecodes]
+                    plan.figures.values[f"{name} {function}"] = [steps.calls[function], bytecodes]
         nodes.kill()
 
 

@@ -13,16 +13,22 @@ STAGES: Final = {
     ),
     "HTTP request": (
         r"sending/(?!compose)|library/aiohttp/"
-        r"|admin/(http_server|connection_limiter|access|answers|caller|headers|token|requests|routes|identities)"
+        r"|admin/(http_server|connection_limiter|access|answers|caller|headers|token|requests|routes)"
     ),
     "composing": r"sending/compose",
-    "child processes": r"smtp/external/|policy/filters/(?!senders)|runtime/(sandbox/|child|link)",
+    "child processes": (
+        r"smtp/external/|policy/filters/(?!senders|interface.py:SenderResults)|runtime/(sandbox/|child|link)"
+    ),
     "signing": r"(smtp|settings)/signing|protocols/dkim/(signer|keys)",
-    "sender checks, DNS": r"policy/(filters/)?senders|smtp/checks/senders|protocols/(dkim/(?!author)|dns/)",
+    "sender checks, DNS": r"policy/filters/|smtp/checks/senders|runtime/pace|protocols/(dkim/(?!author)|dns/)",
     "addresses, header": r"protocols/(mail|dkim)/|smtp/(trace|header_summary|completion)",
-    "log lines *": r"node/logs|spool/messagelog|smtp/handler.py:Reception._log|delivery/outcomes.py:log_result",
+    "log lines *": (
+        r"node/logs|spool/messagelog|smtp/checks/verdicts"
+        r"|smtp/handler.py:Reception._log|delivery/outcomes.py:log_result"
+    ),
     "policy": (
-        r"smtp/(checks/|policy|gate)|policy/|node/(mail|accounts)|settings/|control/|config.py"
+        r"smtp/(checks/|policy|gate)|policy/|node/(mail|accounts)|config.py"
+        r"|settings/(?!document/(follower|confirmation)|comparison/)|control/"
         r"|smtp/handler.py:MailHandler.(mail_refusal|node_refusal|relay_refusal|needs_lookup|find_rec)"
     ),
     "session": r"smtp/",
