@@ -39,10 +39,12 @@ class LostHeartbeats:
 
     def duplicates(self, now: float, silence_s: float) -> list[Message]:
         """Return the messages to pass to the core. Call this on each tick, with `Contact.silence_s`."""
+        # Overdue is half of what the core waits at least: one timeout on a follower, and two on a leader.
+        if silence_s < self._timeout_s / 2:
+            return []
         core, beats = self._core, self._heartbeats
         leads = core.role is Role.LEADER
-        overdue_s = self._timeout_s if leads else self._timeout_s / 2  # half of what the core waits at least
-        if now < self._next_at or not overdue_s <= silence_s <= TIMEOUTS_MAX * self._timeout_s:
+        if now < self._next_at or (leads and silence_s < self._timeout_s) or silence_s > TIMEOUTS_MAX * self._timeout_s:
             return []
         if self._counted_since < now - silence_s:  # data from before this silence must not delay a failover
             self._counted_bytes, self._counted_since = {}, now

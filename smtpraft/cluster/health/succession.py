@@ -188,4 +188,8 @@ class Succession:
 
 
 def _penalty(is_stalled: bool, is_full: bool, is_doubtful: bool) -> Penalty:
-    return Penalty(max(Penalty.STALLED * is_stalled, Penalty.FULL * is_full, Penalty.DOUBTFUL * is_doubtful))
+    if is_stalled:
+        return Penalty.STALLED
+    if is_full:
+        return Penalty.FULL
+    return Penalty.DOUBTFUL if is_doubtful else Penalty.NONE

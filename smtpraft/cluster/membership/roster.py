@@ -49,6 +49,8 @@ class Roster:
         """The members that have moved, by data directory; see `operations/moves.py`."""
         self.unlogged: tuple[NodeId, ...] = ()
         """The members whose address the log does not have yet."""
+        self.is_member = False
+        """True if this node, with this data directory, is a member as far as it has applied the log."""
         self.founded = founded
         self.on_change: Callable[[], None] = lambda: None
         """Called after each `change`."""
@@ -62,17 +64,12 @@ class Roster:
         """True if this node knows of other members."""
         return self._is_assumed or self.members.keys() != {self._me}
 
-    @property
-    def is_member(self) -> bool:
-        """True if this node, with this data directory, is a member as far as it has applied the log."""
-        own = self.members.get(self._me)
-        return own is not None and own.incarnation in (0, self._incarnation) and self._knows_voters
-
     def begin(self, voters: ConfState) -> None:
         """Start to take part. `voters` are the founding voters, or empty if the log will supply them."""
         self._core.found(voters)
         self._knows_voters = bool(self._core.conf_state.voters)
         self._heartbeats.set_voters(self._core.conf_state)
+        self._find_self()
         if self.is_member:
             self._on_joined()
         self.campaign_if_alone()
@@ -136,6 +133,11 @@ class Roster:
             if node != self._me:
                 self._transport.set_peer(member.peer, member.incarnation)
         self.members = members
-        own = members.get(self._me)
+        self._find_self()
+
+    def _find_self(self) -> None:
+        own = self.members.get(self._me)
+        is_listed = own is not None and own.incarnation in (0, self._incarnation)
+        self.is_member = is_listed and self._knows_voters
         # If the member with our id has another data directory, which was lost, we must not use its vote.
-        self._core.stranger = own is not None and own.incarnation not in (0, self._incarnation)
+        self._core.stranger = own is not None and not is_listed
