@@ -23,7 +23,6 @@ cdef class ClientConnection:
     cdef public CommandLines _lines
     cdef public list _replies
     cdef public object _content
-    cdef public int _fd
     cdef public double _content_since
     cdef public object _state
     cdef public object _state_before_wait

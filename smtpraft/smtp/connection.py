@@ -23,7 +23,6 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from smtpraft.protocols.tls.server import ServerLayer
-from smtpraft.runtime import sockets
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.memory import Request
@@ -71,7 +70,6 @@ class ClientConnection:
         self.proxied: Peer | None = None
         """The client named in a PROXY header, if there was one."""
         self.transport: asyncio.Transport | None = None
-        self._fd = -1
         self.envelope = Transaction()
         self._host = host
         self._handler = host.handler
@@ -112,7 +110,6 @@ class ClientConnection:
             transport.write(admitted.encode() + b"\r\n")
             transport.close()
             return
-        self._fd = sockets.descriptor(transport)
         self.session = admitted
         if admitted.denial:
             self._enter(CLOSED)
@@ -401,8 +398,8 @@ class ClientConnection:
     def _flush(self) -> None:
         replies = self._replies
         if replies:
-            if self.transport is not None and not self._lost:
-                sockets.write(self.transport, self._fd, replies[0] if len(replies) == 1 else b"".join(replies))
+            if self.transport is not None and not self._lost and not self.transport.is_closing():
+                self.transport.write(replies[0] if len(replies) == 1 else b"".join(replies))
             replies.clear()
 
     def _reply(self, reply: str) -> None:

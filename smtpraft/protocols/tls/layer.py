@@ -1,6 +1,6 @@
 """A TLS layer between a socket and a session. It is the socket transport's protocol, and the session's transport.
 
-    session ── write ──▶ SSLObject ──▶ records ──▶ the descriptor directly; any remainder to the transport
+    session ── write ──▶ SSLObject ──▶ records ──▶ the transport
             ◀── text ─── SSLObject ◀── records ◀── the transport
 
 `loop.start_tls` is not used: uvloop's TLS transport cannot half-close, bytes that arrive before its task runs are lost,
@@ -24,7 +24,6 @@ from typing import Any, Final
 
 from smtpraft.protocols.tls.reasons import reason_of as reason_of
 from smtpraft.protocols.tls.threads import HandshakeThreads
-from smtpraft.runtime import sockets
 from smtpraft.runtime.turns import LoopBudget
 
 RECORD_BYTES_MAX: Final = 16_384  # RFC 8446 §5.1: the plaintext of one record
@@ -67,7 +66,6 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._outgoing = ssl.MemoryBIO()
         self.connection = connection(self._incoming, self._outgoing)
         self._transport: asyncio.Transport
-        self._fd = -1
         self._threads: HandshakeThreads
         self._agreed: Agreed | None = None
         self._unread = b""
@@ -93,7 +91,6 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         None on success, or with the error: ssl.SSLError or ConnectionError.
         """
         self._transport = transport
-        self._fd = sockets.descriptor(transport)
         self._threads = threads
         self._agreed = agreed
         if transport.get_protocol() is not self:
@@ -164,7 +161,8 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._flush()
 
     def _send_flight(self, records: bytes) -> None:
-        sockets.write(self._transport, self._fd, records)
+        if not self._transport.is_closing():
+            self._transport.write(records)
 
     def _report_handshake(self, error: Exception | None) -> None:
         agreed, self._agreed = self._agreed, None
@@ -214,8 +212,9 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
             self._transport.abort()  # we have sent close_notify, or the peer has sent an invalid record
 
     def _flush(self) -> None:
-        if self._outgoing.pending:
-            sockets.write(self._transport, self._fd, self._outgoing.read())
+        records = self._outgoing.read()
+        if records and not self._transport.is_closing():
+            self._transport.write(records)
 
     def _send_close_notify(self) -> None:
         if self._is_secure and not self._has_ended and not self._transport.is_closing():
