@@ -1,7 +1,6 @@
 """Admission of connections: the limits on their number, and the list of a server's open sessions."""
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -48,23 +47,22 @@ class LocalCounts:
 
     def __init__(self) -> None:
         self._total = 0
-        self._by_client: Counter[int] = Counter()
+        self._by_client: dict[int, int] = {}
 
     def add(self, client: int) -> None:
         self._total += 1
-        self._by_client[client] += 1
+        self._by_client[client] = self._by_client.get(client, 0) + 1
 
     def remove(self, client: int) -> None:
         self._total -= 1
-        self._by_client[client] -= 1
-        if not self._by_client[client]:
-            del self._by_client[client]
+        if left := self._by_client.pop(client) - 1:
+            self._by_client[client] = left
 
     def total(self) -> int:
         return self._total
 
     def of(self, client: int) -> int:
-        return self._by_client[client]
+        return self._by_client.get(client, 0)
 
 
 class ConnectionAdmission:

@@ -171,6 +171,8 @@ class ContentReader:
 
     def feed(self, data: bytes) -> bool:
         """Process received bytes. Return True if the content is complete."""
+        if not self._started and self._held == b"\r\n" and data and not data.startswith(b"."):
+            self._held, self._started = b"", True  # only a dot needs that line end, and it costs two copies
         data = self._held + data
         end = find_end(data)
         if end >= 0:

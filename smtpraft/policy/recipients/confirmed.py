@@ -70,19 +70,9 @@ class ConfirmedBook:
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None], client: str = "") -> None:
         """Look up a recipient, and confirm a permanent refusal before reporting it; see `result.Recipients`."""
 
-        def confirmed(is_current: bool) -> None:
-            if is_current and self._is_served(address):
-                self._book.find(address, sender, looked_up_again, client)
-            else:
-                found(UNCERTAIN)
-
-        def looked_up_again(what: RecipientAnswer) -> None:
-            is_doubtful = what.refusal.startswith("5") and self._is_known_elsewhere(address)
-            found(UNCERTAIN if is_doubtful else what)
-
         def looked_up(what: RecipientAnswer) -> None:
             if what.refusal.startswith("5"):
-                self._confirm(confirmed)
+                self._find_confirmed(address, sender, found, client)
             else:
                 found(what)
 
@@ -91,30 +81,46 @@ class ConfirmedBook:
         elif self._records.has_caught_up:
             self._book.find(address, sender, looked_up, client)
         else:
-            self._confirm(confirmed)
+            self._find_confirmed(address, sender, found, client)
+
+    def _find_confirmed(self, address: str, sender: str, found: Callable[[RecipientAnswer], None], client: str) -> None:
+        def confirmed(is_current: bool) -> None:
+            if is_current and self._is_served(address):
+                self._book.find(address, sender, looked_up, client)
+            else:
+                found(UNCERTAIN)
+
+        def looked_up(what: RecipientAnswer) -> None:
+            is_doubtful = what.refusal.startswith("5") and self._is_known_elsewhere(address)
+            found(UNCERTAIN if is_doubtful else what)
+
+        self._confirm(confirmed)
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
         """Check whether `user` may send as `address`, and confirm a refusal before reporting it."""
 
-        def confirmed(is_current: bool) -> None:
-            if is_current:
-                self._book.may_send_as(user, address, looked_up_again)
-            else:
-                found(None)
-
-        def looked_up_again(allowed: bool | None) -> None:
-            found(None if allowed is False and self._is_known_elsewhere(address) else allowed)
-
         def looked_up(allowed: bool | None) -> None:
             if allowed is False:
-                self._confirm(confirmed)
+                self._may_send_as_confirmed(user, address, found)
             else:
                 found(allowed)
 
         if self._records.has_caught_up:
             self._book.may_send_as(user, address, looked_up)
         else:
-            self._confirm(confirmed)
+            self._may_send_as_confirmed(user, address, found)
+
+    def _may_send_as_confirmed(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
+        def confirmed(is_current: bool) -> None:
+            if is_current:
+                self._book.may_send_as(user, address, looked_up)
+            else:
+                found(None)
+
+        def looked_up(allowed: bool | None) -> None:
+            found(None if allowed is False and self._is_known_elsewhere(address) else allowed)
+
+        self._confirm(confirmed)
 
     def close(self) -> None:
         """Answer all pending lookups with a temporary failure."""
