@@ -170,7 +170,8 @@ class ConnectionLimiter(asyncio.Transport, asyncio.Protocol):
         """Record that the handler has returned."""
         self._is_in_request = self._is_authorized = self._is_answering = self._is_uploading = False
         self._slots.renew(self, exempt=False)
-        self._parse_soon()
+        if self._unread:
+            self._parse_soon()
 
     def _start_deadline(self) -> None:
         if self._deadline is None and not self._is_uploading and not self._transport.is_closing():
@@ -217,10 +218,12 @@ class ConnectionLimiter(asyncio.Transport, asyncio.Protocol):
             self._http.connection_made(self)
         data = bytes(self._unread[: AUTHORIZED_SLICE_BYTES if self._is_authorized else SLICE_BYTES])
         del self._unread[: len(data)]
-        if not self._unread:
-            self._transport.resume_reading()
-        self._parse_soon()
+        # The order lets the handler run before the next slice, which is larger once it has authorized the request;
+        # and it lets new input find no slice scheduled, so that reading need not pause again.
         self._http.data_received(data)
+        self._parse_soon()
+        if not self._unread and not self._transport.is_closing():
+            self._transport.resume_reading()
         self._turns.end()
 
     def _parse_soon(self) -> None:
@@ -267,7 +270,8 @@ class ConnectionLimiter(asyncio.Transport, asyncio.Protocol):
     def resume_reading(self) -> None:
         """Pass input to the HTTP server again."""
         self._is_paused = False
-        self._parse_soon()
+        if self._unread:
+            self._parse_soon()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return information from the underlying transport."""
