@@ -33,39 +33,35 @@ async def read_body(
     loan.expected_bytes = request.content_length or 0
     if loan.expected_bytes > bytes_max:
         raise ApiError(413, too_large, "too-large")
-    content, loop = request.content, asyncio.get_running_loop()
     if isinstance(request.transport, ConnectionLimiter):
         request.transport.upload_began()
+    content, loop = request.content, asyncio.get_running_loop()
     blocks: deque[bytes] = deque()
     block = bytearray()
     left_s = SILENCE_S
-    while not content.at_eof():
-        began = loop.time()
-        piece = await _next_piece(request, left_s)
-        left_s = min(SILENCE_S, left_s - (loop.time() - began) + len(piece) / BYTES_PER_S_MIN)
-        if loan.size_bytes + len(piece) > bytes_max:
-            raise ApiError(413, too_large, "too-large")
-        if not memory.try_take(loan, len(piece)):
-            await _wait_for_memory(memory, loan, len(piece))
-        block += piece
-        if len(block) >= BLOCK_BYTES:
-            blocks.append(bytes(block))
-            block.clear()
-    if block:
-        blocks.append(bytes(block))
-    return blocks
-
-
-async def _next_piece(request: web.Request, wait_s: float) -> bytes:
     try:
-        if piece := request.content.read_nowait():
-            return piece
-        async with asyncio.timeout(wait_s):
-            return await request.content.readany()
+        async with asyncio.timeout(None) as silence:
+            while not content.at_eof():
+                deadline = loop.time() + left_s
+                silence.reschedule(deadline)
+                piece = await content.readany()
+                left_s = min(SILENCE_S, deadline - loop.time() + len(piece) / BYTES_PER_S_MIN)
+                if loan.size_bytes + len(piece) > bytes_max:
+                    raise ApiError(413, too_large, "too-large")
+                if not memory.try_take(loan, len(piece)):
+                    silence.reschedule(None)  # this wait is not the client's fault
+                    await _wait_for_memory(memory, loan, len(piece))
+                block += piece
+                if len(block) >= BLOCK_BYTES:
+                    blocks.append(bytes(block))
+                    block.clear()
     except TimeoutError:
         raise ApiError(408, "the body of the request did not arrive in time") from None
     except ConnectionError, HttpProcessingError, web.RequestPayloadError:
         raise ApiError(400, "the body is incomplete") from None
+    if block:
+        blocks.append(bytes(block))
+    return blocks
 
 
 async def _wait_for_memory(memory: MemoryBudget, loan: Loan, size_bytes: int) -> None:
