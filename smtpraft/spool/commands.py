@@ -615,15 +615,15 @@ def outcome_headers(
     for outcome in outcomes:
         if outcome.results is not shared:
             shared = outcome.results
-            results, kind = _result_headers(outcome, names_servers, with_verdicts)
+            results, kind = _outcome_results(outcome, names_servers, with_verdicts)
         if outcome == Outcome(outcome.message, outcome.epoch, outcome.results):
             headers.append(kind(number_of(outcome.message), outcome.epoch, results, 0, 0))
         else:
-            headers.append(_flagged_header(outcome, results, kind))
+            headers.append(_flagged_outcome(outcome, results, kind))
     return headers
 
 
-def _result_headers(
+def _outcome_results(
     outcome: Outcome, names_servers: bool, with_verdicts: bool
 ) -> tuple[list[Any], type[OutcomeHeader]]:
     """Return the outcome's results, and the oldest version of an outcome that can hold them."""
@@ -649,7 +649,7 @@ def _result_headers(
     return results, kind
 
 
-def _flagged_header(outcome: Outcome, results: list[Any], kind: type[OutcomeHeader]) -> OutcomeHeader:
+def _flagged_outcome(outcome: Outcome, results: list[Any], kind: type[OutcomeHeader]) -> OutcomeHeader:
     """Return the header of an outcome that has a notification or flags, in the version `kind` or a later one."""
     if len(outcome.bounce) > CHUNK_BYTES:
         raise ValueError(f"a bounce of {len(outcome.bounce)} bytes: at most {CHUNK_BYTES}")
