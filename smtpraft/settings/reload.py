@@ -149,6 +149,8 @@ def _with_tables(
     config = change.merged
     routes = node_routes(config, data_dir, passwords)
     load_libraries(routes)
+    if config.smtp.sender_checks:
+        import smtpraft.smtp.checks.senders  # noqa: F401 -- on the loop, this would take a tenth of a second
     public_records(keys)  # fills its cache, which the loop reads
     live = list(change.live)  # a password or a key may change although its setting does not
     if passwords is not None and routes.destinations != old_routes.destinations:

@@ -14,10 +14,12 @@ from typing import Final
 
 from tests.rig.growth import TEXT, Parser, Result, search, shapes
 
+from . import senders
 from .parsers import PARSERS
 from .subjects import SUBJECTS, run
 
 PROCESSES: Final = 2
+HOLDS: Final = {f"hold-{name}": surface for name, surface in senders.SURFACES.items()}
 
 
 def main() -> None:
@@ -26,11 +28,14 @@ def main() -> None:
     parser.add_argument("--shapes", type=int, default=100, help="random shapes for each parser (default: 100)")
     parser.add_argument("--seed", type=int, default=None, help="default: a fresh one, which is printed")
     parser.add_argument(
-        "--only", nargs="+", choices=[*SUBJECTS, "slow", *PARSERS], help="subjects or parsers; slow: all parsers"
+        "--only",
+        nargs="+",
+        choices=[*SUBJECTS, "slow", *PARSERS, "holds", *HOLDS],
+        help="subjects, parsers or parts of the sender checks; slow: all parsers; holds: all those parts",
     )
     arguments = parser.parse_args()
     seed = secrets.randbits(32) if arguments.seed is None else arguments.seed
-    only = arguments.only or [*SUBJECTS, "slow"]
+    only = arguments.only or [*SUBJECTS, "slow", "holds"]
     print(f"fuzz: seed {seed}", flush=True)
     # Only a forked child has the functions of a package's `__main__`.
     with ProcessPoolExecutor(PROCESSES, get_context("fork")) as pool:
@@ -38,6 +43,8 @@ def main() -> None:
             _compare(pool, subjects, seed, arguments.inputs)
         if parsers := [name for name in PARSERS if name in only or "slow" in only]:
             _search(pool, parsers, seed, arguments.shapes)
+        if surfaces := [name for name in HOLDS if name in only or "holds" in only]:
+            _search_holds(pool, surfaces, seed, arguments.shapes)
 
 
 def _compare(pool: Executor, subjects: Sequence[str], seed: int, total: int) -> None:
@@ -77,6 +84,23 @@ def _search(pool: Executor, names: Sequence[str], seed: int, mixed: int) -> None
     if findings:
         sys.exit(f"fuzz: {findings} inputs whose cost grows faster than their size")
     print(f"fuzz: {len(names)} parsers, no slow input")
+
+
+def _holds_of_one(seed: int, mixed: int, name: str) -> senders.Holds:
+    return senders.search(HOLDS[name], Random(f"{name}/{seed}"), mixed)
+
+
+def _search_holds(pool: Executor, names: Sequence[str], seed: int, mixed: int) -> None:
+    findings = 0
+    for name, holds in zip(names, pool.map(partial(_holds_of_one, seed, mixed), names), strict=True):
+        print(f"fuzz: {name}: {holds.count} messages, {len(holds.findings)} findings")
+        print(f"    longest: {holds.longest[0] * 1000:.2f} ms, {holds.longest[1]}", flush=True)
+        for seconds, what in holds.findings:
+            print(f"    FINDING: {seconds * 1000:.2f} ms, {what}", flush=True)
+        findings += len(holds.findings)
+    if findings:
+        sys.exit(f"fuzz: {findings} messages hold the loop for over {senders.HOLD_S_MAX * 1000:g} ms")
+    print("fuzz: no message holds the loop in the sender checks")
 
 
 if __name__ == "__main__":

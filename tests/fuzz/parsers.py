@@ -42,6 +42,7 @@ from smtpraft.policy.filters.milter import protocol as milter
 from smtpraft.policy.filters.milter.draft import HeaderTooLarge, MessageDraft
 from smtpraft.policy.filters.senders import checks, dmarc
 from smtpraft.policy.filters.senders.authors import author_domains
+from smtpraft.policy.filters.senders.section import section_pieces
 from smtpraft.policy.logins import dovecot_link, saslprep, scram
 from smtpraft.policy.recipients import returnpath, srs
 from smtpraft.policy.rules.decision import RefusedByRule, RuleDecision
@@ -61,7 +62,6 @@ from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Found, Kind
 from smtpraft.protocols.mail import lineends, mailbox, mending, reports
 from smtpraft.protocols.mail.dead_address import means_dead
-from smtpraft.protocols.mail.header import section_of
 from smtpraft.protocols.mail.reply_text import REPLY_CHARS_MAX
 from smtpraft.protocols.tls.certificate import public_key
 from smtpraft.runtime.pace import finished
@@ -608,7 +608,7 @@ PARSERS: Final[dict[str, Parser]] = {
         _dns_answer,
     ),
     "dmarc-authors": Parser(
-        lambda message: finished(author_domains(section_of([message]), [message])),
+        lambda message: finished(author_domains(finished(section_pieces([message])))),
         16_000,
         _each("From: …\r\n", "From: a@…\r\n", "From: " + "@(" * 49 + "…\r\n", "From: =?a?q?…?=\r\n", "…"),
         _each("a", "a.", " ", ". ", "@", "(", "<", "=?", "=40", "=?a?b?QA?= ", "ü", "\r\n ", "From:\r\n", "from\r\n"),

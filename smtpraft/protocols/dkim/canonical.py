@@ -77,8 +77,9 @@ def signed_fields(by_name: Mapping[bytes, Sequence[bytes]], names: Iterable[byte
 
     Repeated names select fields from the bottom up. A name with no field left contributes nothing.
     """
-    left = dict(zip(by_name, map(reversed, by_name.values()), strict=True))
-    return [field for name in names if name in left and (field := next(left[name], b""))]
+    left: dict[bytes, Iterator[bytes]] = {}
+    found = [next(left.setdefault(name, reversed(by_name[name])), b"") for name in names if name in by_name]
+    return list(filter(None, found))
 
 
 def signed_data(fields: Iterable[bytes], names: Iterable[bytes], signature: bytes) -> bytes:

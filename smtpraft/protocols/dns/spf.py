@@ -134,7 +134,7 @@ class _Evaluation:
         self._texts += text.lower()
         if (
             len(self._texts) > RECORDS_CHARS_MAX
-            or self._texts.count("%{") > MACROS_MAX
+            or self._texts.count("%") > MACROS_MAX
             or self._texts.count("%{p") > REVERSE_MACROS_MAX
         ):
             raise SpfPermError("the records are too long, or have too many macros")

@@ -13,7 +13,6 @@ from typing import Final
 from smtpraft.config import SENDER_CHECKS_FILTER, SmtpSettings
 from smtpraft.policy.filters.frames import FILTER_FAILED
 from smtpraft.policy.filters.senders.checks import SenderChecks, SenderDns, SenderFacts
-from smtpraft.policy.filters.senders.forged import without_forged
 from smtpraft.protocols.mail.header import section_of
 from smtpraft.runtime.pace import Pacer
 from smtpraft.runtime.turns import LoopBudget
@@ -81,7 +80,7 @@ class SenderFilter(SmtpCheck):
         checks, written = self._checks, envelope.content_blocks
         try:
             if _NAME in envelope.skips:
-                blocks = await self._pace().run(without_forged(written, checks.authserv_id))
+                blocks = await checks.remove_forged(written, self._pace())
             else:
                 results, field, blocks = await checks.judge(facts, written, self._pace(), envelope.spf_passed)
                 envelope.sender_checks, envelope.trace_fields = results, field
@@ -90,7 +89,7 @@ class SenderFilter(SmtpCheck):
         except Exception as error:
             return self._failed("message", envelope, facts, error)
         if blocks is not written:
-            envelope.written_header = section_of(written)
+            envelope.written_header = section_of(written) if self.settings.rules else b""
             envelope.content_blocks, envelope.size_bytes = blocks, sum(map(len, blocks))
         verdict = "change" if envelope.trace_fields or blocks is not written else "pass"
         record_verdict(self._statistics, (_NAME, "message", verdict), (envelope.trace, facts.address, facts.sender))

@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from smtpraft.policy.filters.senders.section import field_pattern, section_pieces
+from smtpraft.policy.filters.senders.section import field_pattern
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import tokens
 from smtpraft.protocols.mail.mailbox import dns_name, or_beyond_ascii, split
@@ -43,33 +43,35 @@ class AuthorDomains(NamedTuple):
     is_over_limit: bool = False
 
 
-def author_domains(section: bytes, blocks: Iterable[bytes]) -> Steps[AuthorDomains]:
-    """Return the domains in the `From:` fields of the message `blocks`. `section` is its `header.section_of`."""
+def author_domains(pieces: Iterable[bytes], *, is_within_limits: bool = True) -> Steps[AuthorDomains]:
+    """Return the domains in the `From:` fields of a message, given its `section_pieces`.
+
+    A header that is not within the limits of `mail.header` counts as malformed.
+    """
+    fields, values = b"", []
+    for piece in pieces:
+        yield
+        for field in _FROM.finditer(piece):
+            fields += field[0]
+            values.append(field["value"])
+            if not field["colon"] or len(values) > DOMAINS_MAX or len(fields) > FIELDS_BYTES_MAX:
+                return AuthorDomains(is_over_limit=True)
     try:
-        authors = authors_of(section)
+        authors = authors_of(fields[1:] + b"\n") if is_within_limits else ()
     except UnclearAuthor:
         authors = ()
     domains: dict[str, None] = {}
     for each in authors:
-        yield
         domains[dns_name(split(each)[1])] = None
+        yield
     if domains and all(domains):
         return AuthorDomains(tuple(domains), len(domains) == 1)
-    values: list[bytes] = []
-    size_bytes = 0
-    for piece in section_pieces(blocks):
-        yield
-        for field in _FROM.finditer(piece):
-            values.append(field["value"].replace(b"\r\n", b""))
-            size_bytes += len(field[0])
-            if not field["colon"] or len(values) > DOMAINS_MAX or size_bytes > FIELDS_BYTES_MAX:
-                return AuthorDomains(is_over_limit=True)
     return (yield from _possible_domains(values))
 
 
 def _possible_domains(values: list[bytes]) -> Steps[AuthorDomains]:
     """Return all that looks like a domain in the values of the `From:` fields."""
-    written = b",".join(values)
+    written = b",".join(values).replace(b"\r\n", b"")
     found: dict[str, None] = {}
     for reading in dict.fromkeys((written, _ENCODED_WORD.sub(_decoded, written))):
         text = reading.decode("utf-8", "replace").replace("\uff20", "@")

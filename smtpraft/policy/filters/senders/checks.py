@@ -32,12 +32,12 @@ from smtpraft.policy.filters.senders.dmarc import AuthorPolicy, Identifier, dmar
 from smtpraft.policy.filters.senders.forged import without_forged
 from smtpraft.policy.filters.senders.lookups import PENDING_MAX, TimedLookups, dns_wait_s
 from smtpraft.policy.filters.senders.results import results_field
+from smtpraft.policy.filters.senders.section import limited_section, section_pieces
 from smtpraft.protocols.dkim.result import DkimResult
 from smtpraft.protocols.dkim.verifier import PendingSignature, examine, verify
 from smtpraft.protocols.dns import spf
 from smtpraft.protocols.dns.resolver import Kind, Resolver
 from smtpraft.protocols.dns.spfrecord import SpfRecordCache
-from smtpraft.protocols.mail.header import section_of
 from smtpraft.protocols.mail.hostdomain import HOSTNAME_DEFAULT
 from smtpraft.protocols.mail.mailbox import dns_name
 from smtpraft.runtime.pace import Pacer, Steps
@@ -110,6 +110,11 @@ class SenderChecks:
         results = SenderResults(spf_result, spf_domain, dkim, dmarc, author.policy, author.domain)
         return results, results_field(self.authserv_id, results, facts.sender, is_clear=authors.is_clear), blocks
 
+    async def remove_forged(self, blocks: list[bytes], pace: Pacer) -> list[bytes]:
+        """Return the message to pass on in place of one that skips the checks: `blocks` itself if unchanged."""
+        pieces = await pace.run(section_pieces(blocks))
+        return await pace.run(without_forged(blocks, pieces, self.authserv_id))
+
     def _begin_spf(self, facts: SenderFacts, pace: Pacer) -> asyncio.Task[spf.SpfVerdict]:
         address, helo, sender = facts
         evaluation = spf.evaluate_untimed(self._resolver, address, sender, helo, cache=self._spf_records, pace=pace)
@@ -120,12 +125,13 @@ def _read(
     blocks: list[bytes], authserv_id: str
 ) -> Steps[tuple[list[DkimResult | PendingSignature], AuthorDomains, list[bytes]]]:
     """Return the signatures and the author's domains of the message as it came, and the message to pass on."""
-    section = section_of(blocks)
-    if section.startswith((b" ", b"\t")):  # it has no header, and its first line must not continue our field
-        section, blocks = b"", [b"\r\n" + blocks[0], *blocks[1:]]
+    if next(filter(None, blocks), b"").startswith((b" ", b"\t")):
+        blocks = [b"\r\n" + blocks[0], *blocks[1:]]  # it has no header, and its first line must not continue our field
+    pieces = yield from section_pieces(blocks)
+    section = limited_section(pieces)
     signatures = yield from examine(section, blocks, time.time())
-    authors = yield from author_domains(section, blocks)
-    return signatures, authors, (yield from without_forged(blocks, authserv_id))
+    authors = yield from author_domains(pieces, is_within_limits=section != b"")
+    return signatures, authors, (yield from without_forged(blocks, pieces, authserv_id))
 
 
 async def _spf_result(task: asyncio.Task[spf.SpfVerdict], dns: TimedLookups) -> str:

@@ -14,7 +14,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.policy.filters.senders.section import field_pattern, section_pieces
+from smtpraft.policy.filters.senders.section import field_pattern
 from smtpraft.protocols.mail.header import VALUE, tokens
 from smtpraft.protocols.mail.mailbox import LABEL_CHARACTER, dns_name
 from smtpraft.runtime.pace import Steps
@@ -29,15 +29,15 @@ _QUOTING: Final = re.compile(r'["\\]')
 _ID: Final = re.compile(rf"(?>{LABEL_CHARACTER}|\.)++")
 
 
-def without_forged(blocks: list[bytes], authserv_id: str) -> Steps[list[bytes]]:
+def without_forged(blocks: list[bytes], pieces: list[bytes], authserv_id: str) -> Steps[list[bytes]]:
     """Return a message without fields that could be taken for those of `authserv_id`, which is in canonical form.
 
-    If there are none, the result is `blocks` itself.
+    `pieces` are its `section_pieces`. If there is no such field, the result is `blocks` itself.
     """
     kept: list[bytes] = []
-    count = size_bytes = 0
+    count = 0
     is_removing = False  # the piece before ends in a field that is removed
-    for piece in section_pieces(blocks):
+    for piece in pieces:
         start = rest.end() if is_removing and (rest := _REST_OF_FIELD.match(piece)) else 0
         parts = []
         for field in _FIELD.finditer(piece, start):
@@ -48,8 +48,8 @@ def without_forged(blocks: list[bytes], authserv_id: str) -> Steps[list[bytes]]:
             yield
         is_removing = start == len(piece)
         kept.append(b"".join(parts) + piece[start:])
-        size_bytes += len(piece)
         yield
+    size_bytes = sum(map(len, pieces))
     if sum(map(len, kept)) == size_bytes:
         return blocks
     section = list(filter(None, [*kept, b"\n" * is_removing]))

@@ -1,4 +1,4 @@
-"""Searches a header section of any size for the fields with one name, piece by piece.
+"""Cuts a header section of any size into pieces that can be searched for fields one by one.
 
 A stranger's header can be as large as a message, and the next program may read beyond the limits of `mail.header`.
 One search of it all would hold the event loop for a second.
@@ -10,14 +10,16 @@ bytes of its start.
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from smtpraft.protocols.mail.header import VALUE
+from smtpraft.protocols.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX, VALUE
+from smtpraft.runtime.pace import Steps
 
 PIECE_BYTES: Final = 32 * 1024  # a piece has up to three times as many
 PADDING_MAX: Final = 4096  # byte order marks before a name, and blanks after it; both together fit into a piece
 
+_END: Final = b"\n\r\n"
 _FIELD_START: Final = re.compile(rb"\n[^\x00-\x20:]")
 
 
@@ -32,18 +34,28 @@ def field_pattern(name: bytes) -> re.Pattern[bytes]:
     return re.compile(rb"\n(?:%b)(?P<value>%b)" % (start, VALUE), re.IGNORECASE)
 
 
-def section_pieces(blocks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield an LF and the header section of a message, whose blocks may be cut anywhere."""
+def section_pieces(blocks: Iterable[bytes]) -> Steps[list[bytes]]:
+    """Return an LF and the header section of a message, whose blocks may be cut anywhere."""
+    pieces: list[bytes] = []
     text = b"\n"
     for block in blocks:
         for start in range(0, len(block), PIECE_BYTES):
-            text += block[start : start + PIECE_BYTES]
-            if (end := text.find(b"\n\r\n")) >= 0:
-                yield text[: end + 1]
-                return
-            while len(text) > 2 * PIECE_BYTES + len(b"\n\r\n"):
+            end = block.find(_END, start, start + PIECE_BYTES)  # so that no part of the body is copied
+            text += block[start : start + PIECE_BYTES if end < 0 else end + len(_END)]
+            if (end := text.find(_END)) >= 0:
+                return [*pieces, text[: end + 1]]
+            while len(text) > 2 * PIECE_BYTES + len(_END):
                 field = _FIELD_START.search(text, PIECE_BYTES, 2 * PIECE_BYTES + 1)
                 cut = field.start() if field else 2 * PIECE_BYTES - text.endswith(b"\n", 0, 2 * PIECE_BYTES)
-                yield text[:cut]
+                pieces.append(text[:cut])
                 text = text[cut:]
-    yield text
+            yield
+    return [*pieces, text]
+
+
+def limited_section(pieces: Sequence[bytes]) -> bytes:
+    """Return the section in one piece and without the LF before it; b"" if it is beyond the limits of `mail.header`."""
+    if sum(map(len, pieces)) > SECTION_BYTES_MAX:
+        return b""
+    section = b"".join(pieces)[1:]
+    return section if section.count(b"\n") <= SECTION_LINES_MAX else b""

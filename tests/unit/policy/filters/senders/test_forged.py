@@ -18,7 +18,7 @@ OURS = b"Authentication-Results: example.org;\r\n\tspf=none\r\nReceived: by us\r
 
 def without_forged(message: bytes, authserv_id: str, block_bytes: int = 7000) -> bytes:
     blocks = [message[at : at + block_bytes] for at in range(0, len(message), block_bytes)]
-    kept = finished(forged.without_forged(blocks, authserv_id))
+    kept = finished(forged.without_forged(blocks, finished(section.section_pieces(blocks)), authserv_id))
     assert all(kept)
     return message if kept is blocks else b"".join(kept)
 
