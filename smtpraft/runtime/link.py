@@ -4,14 +4,11 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, Final, cast
+from typing import Any, cast
 
-from smtpraft.runtime import sockets
 from smtpraft.runtime.frames import FrameReader
 
 log = logging.getLogger("smtpraft.smtp.worker_link")
-
-_JOIN_BYTES: Final = 64 * 1024  # below this size, joining the pieces is cheaper than a vectored write
 
 
 class OpenCalls[Reply]:
@@ -68,7 +65,6 @@ class Link(asyncio.BufferedProtocol):
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._transport: asyncio.Transport | None = None
-        self._fd = -1
         self._reader = FrameReader()
         self._outgoing: list[bytes] = []
         self._flushes = False
@@ -113,12 +109,8 @@ class Link(asyncio.BufferedProtocol):
             self._outgoing.clear()
             return
         outgoing, self._outgoing = self._outgoing, []
-        if outgoing:
-            size_bytes = sum(map(len, outgoing))
-            if size_bytes <= _JOIN_BYTES:
-                sockets.write(transport, self._fd, b"".join(outgoing))
-            else:
-                sockets.write_parts(transport, self._fd, outgoing, size_bytes)
+        if outgoing and not transport.is_closing():
+            transport.writelines(outgoing)
         if not self._writing_paused and (more := self.more_to_send()):
             transport.write(more)
             self.send()  # continue in the next pass, so that short messages can go in between
@@ -149,7 +141,6 @@ class Link(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._fd = sockets.descriptor(transport)
         self._transport.set_write_buffer_limits(high=1024 * 1024)
 
     def get_buffer(self, sizehint: int) -> memoryview:

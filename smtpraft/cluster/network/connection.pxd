@@ -2,7 +2,6 @@
 
 import cython
 
-from smtpraft.runtime cimport sockets
 from smtpraft.cluster.network.tls cimport TlsStream, encrypted_size
 
 
@@ -34,6 +33,7 @@ cdef class Connection:
     cpdef bint is_free(self) except -1
     cpdef bytes seal(self, bytes frame)
     cdef bint _has_room(self, object transport, Py_ssize_t size) except -1
+    cdef _write(self, bytes data)
     cdef _write_records(self, bytes records, Py_ssize_t text_bytes)
     cpdef write_rest(self, object parts, Py_ssize_t written)
     cdef list _decrypt(self, bytes records)

@@ -159,7 +159,7 @@ class Connection:
         self._tls = tls
         self._tls_key = tls_key
         self._tls_fd = -1
-        """The socket's descriptor with TLS, for writing TLS records."""
+        """The socket's descriptor with TLS, for the thread that writes sealed records."""
         self._queued = b""
         """TLS data that waits for `continue_handshake`."""
         self._deadline: asyncio.TimerHandle | None = None
@@ -195,10 +195,8 @@ class Connection:
         self.sent_frames += 1
         if self._tls is not None:
             self._write_records(self._tls.encrypt_parts([header, *spans]), size)
-        elif tail_bytes:
-            sockets.write_parts(transport, self.fd, [header, *spans], size)
-        else:
-            sockets.write(transport, self.fd, header)
+        elif not transport.is_closing():
+            transport.writelines([header, *spans])
         return True
 
     def send_frame(self, frame: bytes) -> bool:
@@ -213,7 +211,7 @@ class Connection:
         if self._tls is not None:
             self._write_records(self._tls.encrypt(frame), len(frame))
         else:
-            sockets.write(transport, self.fd, frame)
+            self._write(frame)
         return True
 
     def _has_room(self, transport: asyncio.Transport, size: int) -> bool:
@@ -223,9 +221,13 @@ class Connection:
 
     def _write_records(self, records: bytes, text_bytes: int) -> None:
         """Write encrypted frames. The caller has already added their unencrypted size to `sent_bytes`."""
-        assert self._transport is not None
         self.sent_bytes += len(records) - text_bytes  # `watch` compares it with the kernel's counts
-        sockets.write(self._transport, self._tls_fd, records)
+        self._write(records)
+
+    def _write(self, data: bytes) -> None:
+        assert self._transport is not None
+        if not self._transport.is_closing():  # uvloop's transport would raise
+            self._transport.write(data)
 
     def _for_wire(self, frame: bytes) -> bytes:
         return frame if self._tls is None else self._tls.encrypt(frame)
@@ -553,7 +555,7 @@ class Connection:
         if type == FRAME_PING and not head and not self.dialled:
             # A correct peer has one ping outstanding at most. Do not buffer pongs for one that floods us.
             if self._transport.get_write_buffer_size() < CONTROL_BUFFER_BYTES_MAX:
-                sockets.write(self._transport, self.raw_fd, self._for_wire(_PONG))
+                self._write(self._for_wire(_PONG))
         elif type == FRAME_PONG and not head and self._ping_end:
             self._ping_end = 0
             self.round_trips_s.append(time.monotonic() - self._pinged_at)
