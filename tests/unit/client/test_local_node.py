@@ -82,6 +82,18 @@ def test_a_container_is_configured_by_variables() -> None:
     assert local_endpoints(None, environ) == [LocalEndpoint("https://[::1]:9025")]
 
 
+def test_a_setting_has_each_value_that_the_unit_gives_it(machine: Path) -> None:
+    """`LocalNode` looks for the unit only for some settings."""
+    (machine / "var/lib/smtpraft").mkdir(parents=True)
+    for name in ("secret", "admin-token"):
+        (machine / "etc/smtpraft" / name).touch()
+    file = str(machine / "etc/smtpraft/node-1.toml")
+    of_unit = local_node.LocalNode(file, {}, {})
+    given = local_node.LocalNode(None, {}, unit_variables(file))
+    names = [name for name, default in DEFAULTS.items() if isinstance(default, str)]
+    assert [of_unit.setting(name) for name in names] == [given.setting(name) for name in names]
+
+
 def test_the_nodes_of_the_unit_are_found_with_what_the_unit_sets(machine: Path) -> None:
     """Their files need not name the data directory, the secret or the token."""
     (machine / "var/lib/smtpraft").mkdir(parents=True)
