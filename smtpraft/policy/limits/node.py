@@ -106,4 +106,4 @@ class NodeLimits:
         )
 
     def _follow_members(self) -> None:
-        self._shared.set_members(str(member["id"]) for member in self._node.members())
+        self._shared.set_members(self._node.member_ids)
