@@ -9,7 +9,7 @@ STAGES: Final = {
     "connection, TLS": (
         r"protocols/tls/|smtp/(server|host|admission)\.|smtp/state.py:Client|(smtp/checks/|config).*applies_to"
         r"|smtp/policy.py:(client_address|address_literal|RelayPolicy.rights_of)"
-        r"|smtp/handler.py:MailHandler.(chain_for|rights_w|_trusts|offers_l|honours)"
+        r"|smtp/handler.py:MailHandler.(chain_for|_select_checks|rights_w|_trusts|offers_l|honours)"
     ),
     "HTTP request": (
         r"sending/(?!compose)|library/aiohttp/"
