@@ -36,6 +36,7 @@ LEADER, PROP = Role.LEADER, MessageType.PROP
 
 GATHER_S: Final = 0.01  # longest wait for the previous batch to commit, give or take a tick
 LAG_S_MIN: Final = 0.0005  # an idle loop's timers are nearly this late, because they count whole milliseconds
+LAG_S_MAX: Final = 0.004  # a later tick counts as this late, so that one stall is not taken for a shortage
 PAUSE_PER_LAG: Final = 10  # a round takes about four times the lag, so this doubles the batches
 PAUSE_S_MAX: Final = 0.015
 GATHER_BYTES_MAX: Final = 1024 * 1024  # this many forwarded bytes are proposed without waiting
@@ -99,8 +100,8 @@ class ProposalBatcher:
         return self._pauses or (core.commit_index < core.log.last_index and self._clock() < self._gather_until)
 
     def note_lag(self, lag_s: float) -> None:
-        """Record how late a tick was. One stall does not make the loop count as busy."""
-        self._lag_s += (min(lag_s, GATHER_S) - self._lag_s) / 16
+        """Record how late a tick was."""
+        self._lag_s += (min(lag_s, LAG_S_MAX) - self._lag_s) / 16
 
     def has_gathered(self) -> bool:
         """True, once per batch, if proposals were held back and may be proposed now."""

@@ -249,7 +249,7 @@ def test_a_leader_whose_loop_is_late_pauses_between_batches(bench: Bench) -> Non
 
 @pytest.mark.parametrize(
     ("lags_s", "payloads"),
-    [([0.0004] * 50, [b"a", b"b"]), ([1.0, *[0.0] * 5], [b"a", b"b"]), ([1.0] * 50, [b"a"])],
+    [([0.0004] * 50, [b"a", b"b"]), ([*[0.0002] * 50, 1.0], [b"a", b"b"]), ([1.0] * 50, [b"a"])],
     ids=["on time", "one stall", "a lone proposal"],
 )
 def test_other_leaders_do_not_pause(bench: Bench, lags_s, payloads) -> None:
