@@ -18,6 +18,9 @@ from typing import Final
 
 from smtpraft.runtime.turns import LoopBudget
 
+STEP_S_MAX: Final = 0.005
+"""What a step may take at worst. Each turn reserves that much, so that many slow steps cannot share one pass."""
+
 type Steps[T] = Generator[None, None, T]
 """Work that yields between its steps, and returns its result."""
 
@@ -56,7 +59,7 @@ class Pacer:
             self._queue = asyncio.Lock()
             self._deadline = clock() + self._limit_s
         async with self._queue:
-            await self._turns.next_turn(had_turn=True)
+            await self._turns.next_turn(had_turn=True, needs_s=STEP_S_MAX)
         if clock() > self._deadline:
             raise TimeoutError
         self._turns.begin()

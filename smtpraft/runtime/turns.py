@@ -68,13 +68,13 @@ class LoopBudget:
         self._queues[had_turn].append(go_on)
         self._schedule()
 
-    def next_turn(self, *, had_turn: bool = False) -> asyncio.Future[None]:
-        """Like `wait`, but return a future that completes when the turn comes."""
+    def next_turn(self, *, had_turn: bool = False, needs_s: float = TURN_S) -> asyncio.Future[None]:
+        """Like `wait`, but return a future that completes when the turn comes. Its pass reserves `needs_s` for it."""
         turn = self._loop.create_future()
 
         def wake() -> None:
             if not turn.done():
-                self._promised_s += TURN_S
+                self._promised_s += needs_s
                 turn.set_result(None)
 
         self.wait(wake, had_turn)

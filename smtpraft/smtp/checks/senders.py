@@ -104,6 +104,7 @@ class SenderFilter(SmtpCheck):
         else:
             log.error("filter raised an exception filter=%r", _NAME, exc_info=error)
             reason = f"it raised {type(error).__name__}"
+        error.__traceback__ = None  # its frames hold the failed task, and that cycle would hold the message
         mail = (envelope.trace, facts.address, facts.sender)
         record_verdict(self._statistics, (_NAME, step, "fail"), mail, reason=reason)
         return FILTER_FAILED

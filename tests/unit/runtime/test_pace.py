@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from smtpraft.runtime.pace import Pacer, Steps
-from smtpraft.runtime.turns import TURN_S, LoopBudget
+from smtpraft.runtime.pace import STEP_S_MAX, Pacer, Steps
+from smtpraft.runtime.turns import PASS_S, TURN_S, LoopBudget
 
 
 class Work:
@@ -42,6 +42,23 @@ async def test_the_tasks_of_one_pace_get_one_turn_in_a_pass() -> None:
         await asyncio.sleep(0)
         assert work.count - before <= 4
     assert tasks.result() == [50] * 10
+
+
+async def test_the_slowest_steps_of_many_pacers_fit_into_a_pass() -> None:
+    steps, turns = [], LoopBudget()
+    turns.start(asyncio.get_running_loop(), lambda: 1 + len(steps) * STEP_S_MAX)
+
+    async def run(pace: Pacer) -> None:
+        for _ in range(3):
+            await pace.step()
+            steps.append(pace)
+
+    tasks = asyncio.gather(*(run(Pacer(turns)) for _ in range(20)))
+    while not tasks.done():
+        before = len(steps)
+        await asyncio.sleep(0)
+        assert (len(steps) - before) * STEP_S_MAX <= PASS_S
+    assert len(steps) == 60
 
 
 @pytest.mark.virtual_time
