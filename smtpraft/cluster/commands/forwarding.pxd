@@ -15,8 +15,6 @@ cdef class ProposalBatcher:
     cdef public Heartbeats _heartbeats
     cdef public Outbound _outbound
     cdef public object _connected
-    cdef public object _loop
-    cdef public object _want_turn
     cdef public object _clock
     cdef public double _contact_window_s
     cdef public list _forwarded
@@ -24,13 +22,10 @@ cdef class ProposalBatcher:
     cdef public bint has_more
     cdef public bint _refused
     cdef public double _gather_until
-    cdef public bint _pauses
-    cdef public double _lag_s
     cdef public dict _senders
 
     @cython.locals(core=RawNode)
     cpdef bint gathers(self) except -1
-    cpdef note_lag(self, double lag_s)
     cpdef bint has_gathered(self) except -1
     cpdef forwarded(self, object sender, object payloads)
     cpdef turn(self, double leader_since)

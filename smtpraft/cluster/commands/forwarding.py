@@ -7,16 +7,11 @@ previous commit:
     proposals   A   B  C  D        E
     log         |append A, commit|append BCD, commit|append E, commit|
 
-A batch costs each node a sync, frames and wake-ups, however small it is. So a leader that is short of CPU also *pauses*
-between batches, which makes them larger. The sign of that shortage is a loop whose timers fire late. Each step of a
-client waits about as long, so the pause adds little to the client's time. A loop that is on time never pauses.
-
 A leader that cannot accept proposals now (during a leadership transfer, or with too much uncommitted) holds those that
 it has, up to a limit, and takes no more of its own. Forwarded proposals are dropped if they exceed the limit or the
 node is no longer the leader. Their sender detects that and resends them (`proposals.py`). Event loop thread only.
 """
 
-import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -35,10 +30,6 @@ log = logging.getLogger("smtpraft.cluster.proposing")
 LEADER, PROP = Role.LEADER, MessageType.PROP
 
 GATHER_S: Final = 0.01  # longest wait for the previous batch to commit, give or take a tick
-LAG_S_MIN: Final = 0.0005  # an idle loop's timers are nearly this late, because they count whole milliseconds
-LAG_S_MAX: Final = 0.004  # a later tick counts as this late, so that one stall is not taken for a shortage
-PAUSE_PER_LAG: Final = 10  # a round takes about four times the lag, so this doubles the batches
-PAUSE_S_MAX: Final = 0.015
 GATHER_BYTES_MAX: Final = 1024 * 1024  # this many forwarded bytes are proposed without waiting
 HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # limit on the forwarded bytes held; further proposals are dropped
 
@@ -47,7 +38,7 @@ class ProposalBatcher:
     """Passes proposals to the local core if this node leads, and otherwise forwards them to the leader.
 
     A leader holds back its own proposals if its last contact with a majority is older than `contact_window_s`. `clock`
-    returns seconds, and must be the driver's clock. `want_turn` is called if proposals wait at the end of a pause.
+    returns seconds, and must be the driver's clock.
     """
 
     def __init__(
@@ -59,8 +50,6 @@ class ProposalBatcher:
         connected: Callable[[NodeId], bool],
         contact_window_s: float,
         *,
-        loop: asyncio.AbstractEventLoop,
-        want_turn: Callable[[], None],
         clock: Callable[[], float] = passed_s,
     ) -> None:
         self._core = core
@@ -68,15 +57,11 @@ class ProposalBatcher:
         self._heartbeats = heartbeats
         self._outbound = outbound
         self._connected = connected
-        self._loop = loop
-        self._want_turn = want_turn
         self._clock = clock
         self._contact_window_s = contact_window_s
         self._forwarded: list[bytes] = []
         self._held_bytes = 0
         self._gather_until = 0.0  # 0: not collecting
-        self._pauses = False
-        self._lag_s = 0.0  # a moving average
         self.has_more = False
         """True if the last turn left local proposals behind. One batch per turn leaves time for heartbeats."""
         self._refused = False  # the core rejected `_forwarded`, which may now include local proposals
@@ -93,15 +78,11 @@ class ProposalBatcher:
         return bool(self._forwarded) or self._proposals.has_some
 
     def gathers(self) -> bool:
-        """True if this leader is holding proposals back, until its previous batch commits and its pause ends."""
+        """True if this leader is holding proposals back until its previous batch commits."""
         core = self._core
-        if not self._gather_until or core.role is not LEADER or self._held_bytes >= GATHER_BYTES_MAX:
+        if not self._gather_until or core.role is not LEADER or core.commit_index == core.log.last_index:
             return False
-        return self._pauses or (core.commit_index < core.log.last_index and self._clock() < self._gather_until)
-
-    def note_lag(self, lag_s: float) -> None:
-        """Record how late a tick was."""
-        self._lag_s += (min(lag_s, LAG_S_MAX) - self._lag_s) / 16
+        return self._held_bytes < GATHER_BYTES_MAX and self._clock() < self._gather_until
 
     def has_gathered(self) -> bool:
         """True, once per batch, if proposals were held back and may be proposed now."""
@@ -155,19 +136,11 @@ class ProposalBatcher:
                 self._refused = True
                 return False
             self._gather_until = now + GATHER_S if self._heartbeats.majority_is_near and not self.has_more else 0.0
-            if self._gather_until and len(self._forwarded) > 1 and self._lag_s > LAG_S_MIN and not self._pauses:
-                self._pauses = True
-                self._loop.call_later(min(PAUSE_PER_LAG * (self._lag_s - LAG_S_MIN), PAUSE_S_MAX), self._end_pause)
         for node in self._senders:
             self._outbound.hurry(node, core.log.last_index)
             if node not in self._heartbeats.near:
                 core.await_commit(node)
         return True
-
-    def _end_pause(self) -> None:
-        self._pauses = False
-        if self.has_gathered():
-            self._want_turn()
 
     def _follow(self) -> None:
         core, leader = self._core, self._core.leader_id

@@ -5,13 +5,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cluster.commands.forwarding import (
-    GATHER_BYTES_MAX,
-    GATHER_S,
-    HELD_BYTES_MAX,
-    PAUSE_S_MAX,
-    ProposalBatcher,
-)
+from smtpraft.cluster.commands.forwarding import GATHER_BYTES_MAX, GATHER_S, HELD_BYTES_MAX, ProposalBatcher
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.network.heartbeats import NEAR_S, Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
@@ -54,18 +48,8 @@ class Bench:
         self.sent: list[Any] = []
         self.outbound: Any = Sending(self.sent.append)
         self.proposals = Proposals(N1, max_pending_bytes=1 << 20)
-        self.timers: list[Any] = []
-        loop: Any = SimpleNamespace(call_later=lambda *timer: self.timers.append(timer))
         self.batcher = ProposalBatcher(
-            self.core,
-            self.proposals,
-            self.beats,
-            self.outbound,
-            lambda peer: True,
-            1.0,
-            loop=loop,
-            want_turn=lambda: self.batcher.turn(100.0),
-            clock=lambda: self.now,
+            self.core, self.proposals, self.beats, self.outbound, lambda peer: True, 1.0, clock=lambda: self.now
         )
 
     def forward(self, payload: bytes) -> None:
@@ -226,46 +210,3 @@ def test_a_majority_is_near_by_the_answers_of_this_term(voters, outgoing, near, 
     assert beats.majority_is_near == expected
     beats.lead(101.0)
     assert not beats.majority_is_near
-
-
-def propose_after_lags(bench: Bench, lags_s: list[float], payloads: list[bytes], is_near: bool = True) -> None:
-    bench.beats.majority_is_near = is_near
-    for lag_s in lags_s:
-        bench.batcher.note_lag(lag_s)
-    bench.batcher.forwarded(N2, [(ENTRY_NORMAL, payload) for payload in payloads])
-    bench.batcher.turn(100.0)
-
-
-def test_a_leader_whose_loop_is_late_pauses_between_batches(bench: Bench) -> None:
-    propose_after_lags(bench, [1.0] * 50, [b"a", b"b"])
-    bench.forward(b"c")
-    bench.forward(b"d")
-    assert bench.proposed == [[b"a", b"b"]]
-    [(pause_s, end_pause)] = bench.timers
-    assert pause_s == PAUSE_S_MAX
-    end_pause()
-    assert bench.proposed == [[b"a", b"b"], [b"c", b"d"]]
-
-
-@pytest.mark.parametrize(
-    ("lags_s", "payloads"),
-    [([0.0004] * 50, [b"a", b"b"]), ([*[0.0002] * 50, 1.0], [b"a", b"b"]), ([1.0] * 50, [b"a"])],
-    ids=["on time", "one stall", "a lone proposal"],
-)
-def test_other_leaders_do_not_pause(bench: Bench, lags_s, payloads) -> None:
-    propose_after_lags(bench, lags_s, payloads)
-    bench.forward(b"c")
-    assert bench.proposed == [payloads, [b"c"]]
-    assert not bench.timers
-
-
-def test_a_pause_does_not_hold_back_much_data(bench: Bench) -> None:
-    propose_after_lags(bench, [1.0] * 50, [b"a", b"b"])
-    bench.forward(bytes(GATHER_BYTES_MAX))
-    assert len(bench.proposed) == 2
-
-
-def test_a_leader_whose_majority_is_far_does_not_pause(bench: Bench) -> None:
-    propose_after_lags(bench, [1.0] * 50, [b"a", b"b"], is_near=False)
-    bench.forward(b"c")
-    assert len(bench.proposed) == 2
