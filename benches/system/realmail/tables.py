@@ -33,7 +33,7 @@ _SPEED: Final = {
     "relay.rate": "relay for programs",
     "submission.rate": "sign and send, with TLS",
     "domain.rate": "receive for a domain, with TLS, SPF, DKIM and DMARC",
-    "domain.busiest_cpu_us": "CPU time for such a message, on the busiest machine",
+    "domain.busiest_cpu_us": "its CPU time on the busiest machine, with clients spread evenly",
     "mx.rate": "receive with TLS, without these checks",
     "mx-paced.p50_ms": "a sender's wait for `250`, at one rate for both",
     "single.from_mail_p50_ms": "deliver a lone message, from `MAIL`",

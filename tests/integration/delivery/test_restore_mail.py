@@ -73,7 +73,7 @@ def write_archive(
     with (folder / str(files.CopyFileName(2, 1))).open("wb") as file:
         file.write(files.BEGINNING)
         for each in deliveries:
-            file.write(files.text_record(QUEUE_ID, [each.text]))
+            file.writelines(files.text_record(QUEUE_ID, [each.text]))
             delivery = files.StoreDelivery(QUEUE_ID, each.sender, each.recipients, int(each.at_s * 1000))
             file.write(files.delivery_record(delivery))
     reach_ms, now_ms = (YESTERDAY_S - 48 * HOUR_S) * 1000, int(time.time() * 1000)
